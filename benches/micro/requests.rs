@@ -8,6 +8,7 @@ use divan::Bencher;
 use divan::counter::ItemsCount;
 use sloop_replication::causality::ContextKey;
 use sloop_replication::ids::RequestId;
+use sloop_replication::io::arrival::Arrival;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Effect, Effects, Input};
 use sloop_replication::ring::View;
@@ -58,8 +59,8 @@ impl SingleShard {
             let ClientRequest::Single(request) = decode_request(Frame::owned(frame)).unwrap() else {
                 unreachable!("a single request")
             };
-            let deadline = NOW.instant + DEFAULT_TIMEOUT;
-            self.feed(Input::Request { id: RequestId(id), tenant: Tenant::SOLE, request, deadline });
+            let arrival = Arrival::fresh(NOW.instant, DEFAULT_TIMEOUT);
+            self.feed(Input::Request { id: RequestId(id), tenant: Tenant::SOLE, request, arrival });
         }
         while let Some(write) = self.engine.next_write(|| SALT) {
             let through = self.engine.on_written(write);

@@ -104,6 +104,7 @@ impl Dialer {
 
 #[cfg(test)]
 mod tests {
+    use sloop_runtime::clock::Clock;
     use std::net::SocketAddr;
     use std::path::Path;
 
@@ -160,7 +161,7 @@ mod tests {
 
             let (inbox, mailbox) = flume::bounded(8);
             let (dial_requests, requests) = flume::unbounded();
-            let workers = WorkerHandle::new(Ring::new(16), LOCAL_SHARDS, vec![inbox.into()]);
+            let workers = WorkerHandle::new(Clock::start(), Ring::new(16), LOCAL_SHARDS, vec![inbox.into()]);
             let local = NodeContext {
                 workers,
                 identity: testing::identity("node-b", secret),

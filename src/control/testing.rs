@@ -53,7 +53,7 @@ pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Accepte
         ring,
         cores: CORES,
         listen: ([127, 0, 0, 1], 7600).into(),
-        workers: WorkerHandle::new(ring, CORES, mailboxes),
+        workers: WorkerHandle::new(Clock::start(), ring, CORES, mailboxes),
         clock: Clock::start(),
         heartbeats: Arc::new(heartbeats),
         is_last_resort: Arc::default(),
@@ -120,11 +120,7 @@ fn spawn_worker(core: u16, connections: flume::Sender<Accepted>) -> flume::Sende
     tokio::spawn(async move {
         while let Ok(message) = mailbox.recv_async().await {
             match message {
-                ControlMessage::Request(ControlRequest::Request { mut request, reply, .. }) => {
-                    // The clock stands still, so the time that a write has spent in queues must not backdate it.
-                    if let Some(options) = request.options_mut() {
-                        options.age_ms -= options.age_ms % 60_000;
-                    }
+                ControlMessage::Request(ControlRequest::Request { request, reply, .. }) => {
                     let _ = reply.send(store.execute(now, request));
                 }
                 ControlMessage::Request(ControlRequest::Checkpoint { done }) => {

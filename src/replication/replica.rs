@@ -99,7 +99,7 @@ fn limit_wait(state: &ShardState, reply_to: ReplyTo) -> ReplyTo {
     if state.pending_responses.matching(is_large).len() < MAX_LONG_WAITING_MERGES {
         return reply_to;
     }
-    ReplyTo { deadline: reply_to.deadline.min(state.now.instant + PEER_REQUEST_TIMEOUT), ..reply_to }
+    reply_to.with_deadline(reply_to.arrival.deadline.min(state.now.instant + PEER_REQUEST_TIMEOUT))
 }
 
 /// Returns whether a request that is waiting for its key needs the values that `head` omits.

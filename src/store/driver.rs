@@ -1,5 +1,5 @@
-//! Connects a [`Shard`] to its storage [`Engine`]: write admission, request deadlines, cache misses and the load
-//! samples that throttle background work.
+//! Connects a [`Shard`] to its storage [`Engine`]: write admission, cache misses and the load samples
+//! that throttle background work.
 //!
 //! The driver does no I/O. The runtime's worker and the simulator both run it, and differ only in how they perform the
 //! effects that need a socket or a disk. Most methods queue inputs for the shard, so the caller then passes each
@@ -14,9 +14,7 @@ use sloop_replication::ids::{LoadId, RequestId, ScanId};
 use sloop_replication::io::store::AdmissionError;
 use sloop_replication::io::{Effects, Input, LoadMode, LoadSample, Scan, ScanPage, Unreadable};
 use sloop_replication::merkle::MerkleTree;
-use sloop_replication::peer::{PeerRequest, Rejection};
 use sloop_replication::shard::Shard;
-use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{Outcome, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{ActorId, Instant, Key, Now};
@@ -33,33 +31,6 @@ pub const IDLE_TICK: Duration = Duration::from_millis(100);
 
 /// Minimum interval between two reports of the same layout mismatch. Every request of a peer may trigger one.
 const MISMATCH_REPORT_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Returns the deadline of a client request that has already spent `delay` in queues.
-///
-/// # Errors
-/// [`ServerError::TooLate`] if the client has timed out, in which case the request must not be started.
-#[inline]
-pub fn request_deadline(now: Instant, request: &Request, delay: Duration) -> Result<Instant, ServerError> {
-    Ok(now + request.time_left(delay)?)
-}
-
-/// Returns the deadline of a peer request with a timeout of `timeout_ms`. A forwarded client request carries its own
-/// timeout, from which its queueing `delay` is subtracted.
-///
-/// # Errors
-/// [`Rejection::Timeout`] if the client of a forwarded request has timed out.
-#[inline]
-pub fn peer_request_deadline(
-    now: Instant,
-    request: &PeerRequest,
-    timeout_ms: u32,
-    delay: impl FnOnce(&Request) -> Duration,
-) -> Result<Instant, Rejection> {
-    match request {
-        PeerRequest::Forward(request) => request_deadline(now, request, delay(request)).map_err(|_| Rejection::Timeout),
-        _ => Ok(now + Duration::from_millis(timeout_ms.into()).min(MAX_TIMEOUT)),
-    }
-}
 
 /// Returns the timeout to send with a peer request, in milliseconds. It is at least 1, so that rounding cannot expire
 /// the request.

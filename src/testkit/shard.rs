@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use sloop_replication::causality::VersionSet;
 use sloop_replication::causality::deletion::QueuePage;
 use sloop_replication::ids::RequestId;
+use sloop_replication::io::arrival::Arrival;
 use sloop_replication::io::scan::Scanner;
 use sloop_replication::io::store::Uncached;
 use sloop_replication::io::tenant::Tenant;
@@ -50,9 +52,9 @@ impl InMemoryShard {
         let id = RequestId(self.requests);
         let (responder, reply) = oneshot::channel();
         self.responders.insert(id, responder);
-        let deadline = now.instant + request.options().timeout();
+        let arrival = Arrival::new(now.instant, &request, Duration::ZERO);
         self.handle(now, Input::Tick);
-        self.handle(now, Input::Request { id, tenant: Tenant::SOLE, request, deadline });
+        self.handle(now, Input::Request { id, tenant: Tenant::SOLE, request, arrival });
         reply
     }
 

@@ -24,6 +24,7 @@ use sloop_wire::types::{Instant, Key, NodeId};
 
 use crate::collections::table::Table;
 use crate::ids::RequestId;
+use crate::io::arrival::Arrival;
 use crate::io::tenant::Tenant;
 use crate::limits::MIN_LARGE_SET_BYTES;
 use crate::merkle::MerkleTrees;
@@ -114,7 +115,7 @@ struct Flow {
 struct Queued {
     id: RequestId,
     request: Box<Request>,
-    deadline: Instant,
+    arrival: Arrival,
     queued_at: Instant,
     expires_at: Instant,
 }
@@ -267,15 +268,15 @@ impl Admission {
     }
 
     /// Queues a request, or rejects it if its flow has no memory left.
-    pub(crate) fn enqueue(&mut self, now: Instant, id: RequestId, class: &Class, request: Request, deadline: Instant) {
+    pub(crate) fn enqueue(&mut self, now: Instant, id: RequestId, class: &Class, request: Request, arrival: Arrival) {
         if !self.flows.get(&class.flow).is_some_and(|flow| self.has_memory_for(flow)) {
             return self.totals.rejected.push(id);
         }
         let flow = self.flows.get_or_default(class.flow);
         flow.target = class.target;
         flow.bytes += self.totals.add(&request);
-        let expires_at = now + (deadline.since(now) / 4).min(max_start_delay(&request));
-        flow.queue.push_back(Queued { id, request: Box::new(request), deadline, queued_at: now, expires_at });
+        let expires_at = now + (arrival.deadline.since(now) / 4).min(max_start_delay(&request));
+        flow.queue.push_back(Queued { id, request: Box::new(request), arrival, queued_at: now, expires_at });
     }
 
     /// Frees the slot of a request, if it has one. Failures do not count as throughput.
@@ -302,11 +303,11 @@ impl Admission {
 
     /// Takes a queued request for which there is room now, and counts it against its window.
     #[inline]
-    pub(crate) fn next_admitted(&mut self, now: Instant) -> Option<(RequestId, Box<Request>, Instant)> {
+    pub(crate) fn next_admitted(&mut self, now: Instant) -> Option<(RequestId, Box<Request>, Arrival)> {
         while let Some(&flow_id) = self.ready.last() {
             let flow = self.flows.get_or_default(flow_id);
             let has_room = flow.has_room();
-            let Some(Queued { id, request, deadline, expires_at, .. }) = flow.queue.pop_front_if(|_| has_room) else {
+            let Some(Queued { id, request, arrival, expires_at, .. }) = flow.queue.pop_front_if(|_| has_room) else {
                 self.ready.pop();
                 continue;
             };
@@ -314,7 +315,7 @@ impl Admission {
             if now < expires_at {
                 flow.in_flight += 1;
                 self.in_flight.insert(id, Started { flow: flow_id, at: now, bytes: 0 });
-                return Some((id, request, deadline));
+                return Some((id, request, arrival));
             }
             self.totals.rejected.push(id);
         }

@@ -84,7 +84,7 @@ impl WriteStall {
             Write::Peer(_, request) => REQUEST_BYTES + peer_request_bytes(request),
         };
         let max_delay = write.request().map_or(MAX_STALL, max_start_delay).min(MAX_STALL);
-        let expires_at = now + (reply_to.deadline.since(now) / 2).min(max_delay);
+        let expires_at = now + (reply_to.arrival.deadline.since(now) / 2).min(max_delay);
         self.bytes += bytes;
         self.writes.push_back(Stalled { reply_to, write, bytes, expires_at });
     }

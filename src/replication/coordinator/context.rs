@@ -64,7 +64,7 @@ impl RequestContext<'_> {
 
     /// Returns the time until the request's deadline.
     pub(super) fn time_left(&self) -> Duration {
-        self.reply_to.deadline.since(self.now())
+        self.reply_to.arrival.deadline.since(self.now())
     }
 
     /// Schedules a call of the request's `on_timer`. The timer has no effect if the request finishes first.

@@ -15,10 +15,8 @@ use sloop_wire::timeouts::{BYPASS_DELAY, DEFAULT_HEDGE_DELAY, FALLBACK_DELAY, MA
 use sloop_wire::types::{ActorId, Instant, NodeId, OperationId};
 
 use super::context::{Progress, RequestContext};
-use super::timestamp::FirstSent;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, has_large_value};
-use crate::quorum::FORWARDED_LOCAL_QUORUM;
-use crate::quorum::Quorums;
+use crate::quorum::{FORWARDED_LOCAL_QUORUM, Quorums};
 use crate::ring::{Layout, View};
 use crate::state::continuations::RequestRpc;
 use crate::state::verdict::Verdict;
@@ -142,7 +140,7 @@ impl Forward {
         let retry_delay = BYPASS_DELAY + self.network_time;
         let max_delay_ms = if will_retry { u16::try_from(retry_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
-            options.age_ms = FirstSent::new(*options, cx.reply_to.deadline).age_ms(cx.now());
+            options.age_ms = cx.reply_to.arrival.first_sent.age_ms(cx.now());
             options.timeout_ms = u32::try_from(cx.time_left().as_millis()).unwrap_or(u32::MAX).max(1);
             options.send_time = Some(SendTime { sent_at_ms: cx.state.sent_at_ms(), max_delay_ms });
         }

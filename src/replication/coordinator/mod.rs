@@ -670,7 +670,7 @@ impl Coordinator {
         for requester in expired {
             let (reply_to, mut request) = self.remove(state, requester).expect("an expired request is in the table");
             let progress = request.on_deadline(&mut self.context(state, reply_to));
-            self.advance(state, ReplyTo { requester, deadline: Instant(u64::MAX) }, request, progress);
+            self.advance(state, reply_to.with_deadline(Instant(u64::MAX)), request, progress);
         }
         self.requests.finish_expiry(state.now.instant);
         self.shared.awaiting_layout.retain(|requester, _| self.requests.contains(requester));

@@ -16,9 +16,10 @@ use sloop_wire::types::{Dot, DotList, Key, OperationId, Value};
 use super::context::{Progress, RequestContext};
 use super::local_write::{LocalWrite, WriteSpec};
 use super::responses::Responses;
-use super::timestamp::{FirstSent, protected_range};
+use super::timestamp::{protected_range, timestamp};
 use crate::causality::{Context, ContextKey, Operation, Replacement, Supersedes, Version, VersionSet, Write};
 use crate::io::Cached;
+use crate::io::arrival::SentAt;
 use crate::io::store::LocalStore;
 use crate::quorum::{FORWARDED_LOCAL_QUORUM, Quorum, Quorums};
 use crate::state::ShardState;
@@ -32,7 +33,7 @@ pub(super) struct PendingWrite {
     value: Option<Value>,
     supersedes: Supersedes,
     pub(super) operation: Option<Operation>,
-    first_sent: FirstSent,
+    first_sent: SentAt,
     /// The write's W at the time it arrived.
     pub(super) needed: u8,
     options: RequestOptions,
@@ -74,7 +75,7 @@ impl PendingWrite {
             value,
             supersedes,
             operation,
-            first_sent: FirstSent::new(options, cx.reply_to.deadline),
+            first_sent: cx.reply_to.arrival.first_sent,
             needed,
             options,
             read_versions: None,
@@ -147,7 +148,7 @@ impl PendingWrite {
 
     /// Returns what a blind write replaces of `versions`, unless that is all of them.
     fn context_without_later(&self, state: &ShardState, versions: &VersionSet) -> Option<Context> {
-        let later = protected_range(self.first_sent.timestamp(state), state.cluster_time());
+        let later = protected_range(timestamp(self.first_sent, state), state.cluster_time());
         let is_later = |version: &Version| later.contains(&version.written_at);
         let keeps_any = self.is_blind() && versions.as_slice().iter().any(is_later);
         keeps_any.then(|| versions.partial_context(|version| !is_later(version)))
@@ -199,7 +200,7 @@ impl PendingWrite {
         }
         state.actor.renew_if_keys_removed(spec.partition);
         let dot = state.actor.next_dot(before);
-        let written_at = first_sent.timestamp(state);
+        let written_at = timestamp(first_sent, state);
         // Validated only here, because a retry of a successful write may arrive after its value has expired.
         state.view.clock.check_expiry(options.expiry, state.now)?;
         let expires_at = match options.expiry {

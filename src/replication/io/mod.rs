@@ -3,6 +3,7 @@
 //! Most effects have a result, which always comes back as an input, even after a failure. The documentation of each
 //! effect names that input.
 
+pub mod arrival;
 pub mod event;
 pub mod ingest;
 pub mod scan;
@@ -25,6 +26,7 @@ use super::ring::{ChangeStep, View};
 use crate::causality::deletion::{QueuePage, QueueRange};
 use crate::causality::entries::EncodedEntries;
 use crate::ids::{LoadId, Lsn, PeerRequestId, RequestId, ScanId, TicketId};
+use crate::io::arrival::Arrival;
 use crate::io::event::{Event, FailureReason};
 use crate::io::ingest::Ingest;
 use crate::io::tenant::Tenant;
@@ -34,8 +36,8 @@ use crate::io::tenant::Tenant;
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub enum Input {
     /// A client's request. The shard answers with exactly one [`Effect::Reply`], no later than the first tick after
-    /// `deadline`.
-    Request { id: RequestId, tenant: Tenant, request: Request, deadline: Instant },
+    /// its deadline.
+    Request { id: RequestId, tenant: Tenant, request: Request, arrival: Arrival },
     /// The result of [`Effect::Load`].
     Loaded { load: LoadId, result: LoadResult },
     /// The result of every [`Effect::Append`] up to this LSN: the records have been fsynced.
@@ -48,8 +50,8 @@ pub enum Input {
     /// The result of [`Effect::ReadQueue`].
     QueueRead { partition: Partition, page: Result<QueuePage, Unreadable> },
     /// A peer's request. The shard answers with exactly one [`Effect::PeerResponse`], no later than the first tick
-    /// after `deadline`.
-    PeerRequest { ticket: TicketId, sender: SenderState, request: PeerRequest, deadline: Instant },
+    /// after its deadline.
+    PeerRequest { ticket: TicketId, sender: SenderState, request: PeerRequest, arrival: Arrival },
     /// The result of [`Effect::PeerRequest`].
     PeerResponse { request: PeerRequestId, response: Result<PeerResponse, RpcError> },
     /// A new cluster view: the layout, the members or their liveness have changed.

@@ -108,7 +108,7 @@ impl Reader {
             hedged_to: None,
             hedge_delay: Duration::ZERO,
             wake_at: now,
-            halfway_to_deadline: now + reply_to.deadline.since(now) / 2,
+            halfway_to_deadline: now + reply_to.arrival.deadline.since(now) / 2,
             losses: state.acceptor_statuses.losses(),
             epoch: state.epoch(),
         };
@@ -169,9 +169,9 @@ impl Reader {
     }
 
     fn advance(&mut self, state: &mut ShardState, router: &mut Router, mut read: Read, progress: Progress) {
-        let ReplyTo { requester, deadline } = read.reply_to;
+        let ReplyTo { requester, arrival } = read.reply_to;
         if let Progress::Waiting(delay) = progress {
-            read.wake_at = deadline.min(state.now.instant + delay);
+            read.wake_at = arrival.deadline.min(state.now.instant + delay);
             self.timers.set(state.now.instant, read.wake_at, (requester, read.wake_at));
             self.reads.insert(requester, read);
             return;
@@ -286,7 +286,7 @@ impl Read {
     fn on_timer(&mut self, state: &mut ShardState) -> Progress {
         // A delegate may be sending a large value, which the proposer could not deliver any sooner.
         let is_delegating = matches!(self.phase, Phase::Delegating);
-        let give_up_at = if is_delegating { self.reply_to.deadline } else { self.halfway_to_deadline };
+        let give_up_at = if is_delegating { self.reply_to.arrival.deadline } else { self.halfway_to_deadline };
         // The proposer can do without a slow replica, because it also counts one that has abstained.
         if state.now.instant >= give_up_at || (self.has_abstention && self.unasked.is_empty()) {
             return Progress::Unconfirmed;

@@ -118,7 +118,7 @@ impl Router {
             set_id(&mut request, self.writers.next_id(writer, state.cluster_time()));
         }
         let now = state.now.instant;
-        let wait = || reply_to.deadline.since(now).saturating_sub(WAIT_MARGIN + 3 * state.view.max_rtt());
+        let wait = || reply_to.arrival.deadline.since(now).saturating_sub(WAIT_MARGIN + 3 * state.view.max_rtt());
         let waits_until = if request.may_wait() { now + wait() } else { now };
         let is_bulk = bytes >= MIN_BULK_VALUE_BYTES;
         let pending = Pending {
@@ -127,7 +127,7 @@ impl Router {
             arrived_at: now,
             waits_until,
             is_admitted: Cell::new(false),
-            retries_until: if is_bulk { reply_to.deadline } else { waits_until + DEFAULT_TIMEOUT },
+            retries_until: if is_bulk { reply_to.arrival.deadline } else { waits_until + DEFAULT_TIMEOUT },
             is_bulk,
             writer,
             is_retry: request.options().retry,
@@ -425,7 +425,8 @@ impl Pending {
         let is_limited = request.is_write() && request_bytes(&request) < MIN_LARGE_SET_BYTES;
         let max_delay_ms = if is_limited { u16::try_from(max_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
-            options.timeout_ms = u32::try_from(reply_to.deadline.since(now).as_millis()).unwrap_or(u32::MAX).max(1);
+            options.timeout_ms =
+                u32::try_from(reply_to.arrival.deadline.since(now).as_millis()).unwrap_or(u32::MAX).max(1);
             options.send_time = Some(SendTime { sent_at_ms: state.sent_at_ms(), max_delay_ms });
         }
         (self.proposer, self.may_apply) = (Some(to), true);

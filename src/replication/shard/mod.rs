@@ -54,6 +54,7 @@ use super::state::key_queues::KeyVersions;
 use super::state::pending_responses::{PendingResponse, ReplicaRequest};
 use super::state::rpc::PendingRpc;
 use crate::ids::{ClusterVersion, LoadId, Lsn, RequestId, ScanId};
+use crate::io::arrival::Arrival;
 use crate::io::stats::Stats;
 use crate::io::store::{AdmissionError, LocalStore};
 use crate::io::tenant::Tenant;
@@ -146,9 +147,9 @@ impl Shard {
     fn dispatch(&mut self, input: Input, store: &mut impl LocalStore) {
         let Shard { state, coordinator, repair, gc, .. } = self;
         match input {
-            Input::Request { id, tenant, request, deadline } => self.admit(id, tenant, request, deadline, store),
-            Input::PeerRequest { ticket, sender, request, deadline } => {
-                self.on_peer_request(ReplyTo { requester: Requester::Peer(ticket), deadline }, sender, request, store);
+            Input::Request { id, tenant, request, arrival } => self.admit(id, tenant, request, arrival, store),
+            Input::PeerRequest { ticket, sender, request, arrival } => {
+                self.on_peer_request(ReplyTo { requester: Requester::Peer(ticket), arrival }, sender, request, store);
             }
             Input::PeerResponse { request, response } => {
                 if let Some(request) = state.complete_rpc(request, &response) {
@@ -299,20 +300,20 @@ impl Shard {
         id: RequestId,
         tenant: Tenant,
         request: Request,
-        deadline: Instant,
+        arrival: Arrival,
         store: &mut impl LocalStore,
     ) {
         self.gc.pace.on_request();
-        let reply_to = ReplyTo { requester: Requester::Client(id), deadline };
+        let reply_to = ReplyTo { requester: Requester::Client(id), arrival };
         // Listings are limited by the number of scans.
         let Some(key) = request.key() else { return self.on_request(reply_to, request, store) };
         let class = self.admission.classify(&self.state, store.merkle_trees(), tenant, key, &request);
         // A large write waits for memory in its socket, and may have used up its time there.
-        if has_large_value(&request) && deadline.since(self.state.now.instant) < request.timeout() / 2 {
+        if has_large_value(&request) && arrival.deadline.since(self.state.now.instant) < request.timeout() / 2 {
             return self.state.refuse(reply_to.requester, Refusal::RequestMemory);
         }
         if !self.admission.admits(&class) {
-            return self.admission.enqueue(self.state.now.instant, id, &class, request, deadline);
+            return self.admission.enqueue(self.state.now.instant, id, &class, request, arrival);
         }
         self.on_request(reply_to, request, store);
         if !matches!(self.state.effects.last(), Some(Effect::Reply { id: replied, .. }) if *replied == id) {
@@ -334,8 +335,8 @@ impl Shard {
                 Write::Client(request) => self.on_request(reply_to, *request, store),
                 Write::Peer(sender, request) => self.on_peer_request(reply_to, sender, request, store),
             }
-        } else if let Some((id, request, deadline)) = self.admission.next_admitted(now) {
-            self.on_request(ReplyTo { requester: Requester::Client(id), deadline }, *request, store);
+        } else if let Some((id, request, arrival)) = self.admission.next_admitted(now) {
+            self.on_request(ReplyTo { requester: Requester::Client(id), arrival }, *request, store);
         } else if let Some(id) = self.admission.next_rejected() {
             self.state.refuse(Requester::Client(id), Refusal::Queue);
         } else {

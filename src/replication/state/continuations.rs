@@ -10,6 +10,7 @@ use sloop_wire::types::{Instant, Key, NodeId};
 use crate::causality::VersionSet;
 use crate::hints::HintDelivery;
 use crate::ids::{LoadId, PeerRequestId, RequestId, TicketId};
+use crate::io::arrival::Arrival;
 use crate::limits::FORWARD_DEADLINE_MARGIN;
 use crate::peer::{Pull, Traffic};
 
@@ -37,20 +38,26 @@ impl Requester {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct GetId(pub(crate) u64);
 
-/// The recipient and the deadline of a reply.
+/// The recipient of a reply, with the age and the deadline of its request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReplyTo {
     pub(crate) requester: Requester,
-    pub(crate) deadline: Instant,
+    pub(crate) arrival: Arrival,
 }
 
 impl ReplyTo {
+    /// Changes when this shard stops working on the request.
+    pub(crate) fn with_deadline(mut self, deadline: Instant) -> ReplyTo {
+        self.arrival.deadline = deadline;
+        self
+    }
+
     /// Returns whether there is time to forward the request to another node.
     ///
     /// If the request times out at the node that it was forwarded to, that node has not failed. The next one could only
     /// add a duplicate or a hint, or end a proposer's ballot.
     pub(crate) fn has_time_to_fail_over(&self, now: Instant) -> bool {
-        self.deadline.since(now) >= FORWARD_DEADLINE_MARGIN
+        self.arrival.deadline.since(now) >= FORWARD_DEADLINE_MARGIN
     }
 }
 

@@ -248,7 +248,7 @@ impl Node {
     }
 
     pub fn handle(&self) -> WorkerHandle {
-        WorkerHandle::new(self.ring, self.cores, self.mailboxes.clone())
+        WorkerHandle::new(self.clock, self.ring, self.cores, self.mailboxes.clone())
     }
 
     /// Returns the id of the data directory and the boot count.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use sloop_replication::admission::{REQUEST_BYTES, request_charge};
 use sloop_replication::ids::RequestId;
 use sloop_replication::io::Input;
+use sloop_replication::io::arrival::Arrival;
 use sloop_replication::io::tenant::Tenant;
 use sloop_wire::message::{Refusal, Request};
 use sloop_wire::types::Instant;
@@ -48,7 +49,7 @@ pub(super) struct TenantQuotas {
 struct WaitingPage {
     id: RequestId,
     request: Request,
-    deadline: Instant,
+    arrival: Arrival,
 }
 
 impl TenantQuotas {
@@ -102,7 +103,8 @@ impl Worker {
         {
             // An expired request does not count towards the limit: it will only be rejected, and its charge may already
             // have been released.
-            let is_expired = matches!(message, WorkerMessage::Forward { deadline, .. } if deadline <= self.now.instant);
+            let is_expired =
+                matches!(message, WorkerMessage::Forward { arrival, .. } if arrival.deadline <= self.now.instant);
             started += usize::from(!is_expired);
             messages.push(message);
         }
@@ -156,10 +158,10 @@ impl Worker {
     }
 
     /// Queues a charged request for a listing page, and starts it as soon as the tenant's share allows.
-    pub(super) fn enqueue_page(&mut self, id: RequestId, tenant: Tenant, request: Request, deadline: Instant) {
+    pub(super) fn enqueue_page(&mut self, id: RequestId, tenant: Tenant, request: Request, arrival: Arrival) {
         let capacity = if self.is_contended() { MAX_PAGES_CONTENDED } else { MAX_LISTING_PAGES };
         self.admission.pages.set_capacity(capacity);
-        self.admission.pages.enqueue(tenant, 1, WaitingPage { id, request, deadline });
+        self.admission.pages.enqueue(tenant, 1, WaitingPage { id, request, arrival });
         self.start_pages();
         self.drain_inputs();
     }
@@ -169,10 +171,10 @@ impl Worker {
         let now = self.now.instant;
         let mut expired = Vec::new();
         self.admission.pages.retain_waiters(|page| {
-            if page.deadline <= now {
+            if page.arrival.deadline <= now {
                 expired.push(page.id);
             }
-            page.deadline > now
+            page.arrival.deadline > now
         });
         for id in expired {
             self.refuse(id, Refusal::Listings);
@@ -182,11 +184,11 @@ impl Worker {
     /// Starts the admitted listing pages. They are queued as inputs, because the shard may be in the middle of
     /// completing another page.
     fn start_pages(&mut self) {
-        while let Some((tenant, _, WaitingPage { id, request, deadline })) = self.admission.pages.admit_next() {
+        while let Some((tenant, _, WaitingPage { id, request, arrival })) = self.admission.pages.admit_next() {
             if let Some(charge) = self.requests.charge_mut(id) {
                 charge.is_reading_page = true;
             }
-            self.parts.driver.queue(Input::Request { id, tenant, request, deadline });
+            self.parts.driver.queue(Input::Request { id, tenant, request, arrival });
         }
     }
 }

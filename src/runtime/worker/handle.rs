@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_replication::io::arrival::Arrival;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::repair::OutOfSync;
 use sloop_replication::ring::View;
@@ -15,9 +16,10 @@ use sloop_wire::message::{Outcome, Refusal, Request, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::CoreId;
 use tokio::sync::oneshot::{self, Receiver};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::mailbox::{ControlMessage, ControlRequest, HttpClient, Mailbox};
+use crate::clock::Clock;
 use crate::fair::Limiter;
 use crate::metrics::hotspots::Hotspots;
 use crate::net::dial::{DialRequest, Dialed};
@@ -36,6 +38,7 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Sends requests to the workers of a node. Clones share the concurrency limits.
 #[derive(Clone, Debug)]
 pub struct WorkerHandle {
+    clock: Clock,
     ring: Ring,
     cores: ShardMap,
     /// Each worker's mailbox, and the permits for client requests to it.
@@ -44,11 +47,11 @@ pub struct WorkerHandle {
 }
 
 impl WorkerHandle {
-    /// Creates a handle from one mailbox per worker, in the order of their core ids.
-    pub fn new(ring: Ring, cores: ShardMap, mailboxes: Vec<Mailbox<ControlMessage>>) -> WorkerHandle {
+    /// Creates a handle from the workers' clock and their mailboxes, in the order of their core ids.
+    pub fn new(clock: Clock, ring: Ring, cores: ShardMap, mailboxes: Vec<Mailbox<ControlMessage>>) -> WorkerHandle {
         assert_eq!(mailboxes.len(), usize::from(cores.count), "one mailbox per worker");
         let workers = mailboxes.into_iter().map(|mailbox| (mailbox, Limiter::new(MAX_CONTROL_REQUESTS))).collect();
-        WorkerHandle { ring, cores, workers, client: None }
+        WorkerHandle { clock, ring, cores, workers, client: None }
     }
 
     /// Returns a clone whose requests are attributed to this client, and charged to its tenant.
@@ -63,27 +66,17 @@ impl WorkerHandle {
     /// The error from the worker; [`ServerError::Overloaded`] if the request times out in its tenant's queue; or
     /// [`ServerError::QuorumNotMet`] if the worker does not respond by the deadline, in which case a write may still
     /// become visible.
-    pub async fn request(&self, mut request: Request) -> Outcome {
+    pub async fn request(&self, request: Request) -> Outcome {
         let client = self.client.clone();
         let tenant = client.as_ref().map_or(Tenant::SOLE, |client| client.access.tenant());
-        let arrived = Instant::now();
+        let arrival = Arrival::new(self.clock.instant(), &request, Duration::ZERO);
         let core = self.cores.core_of(request.partition(self.ring));
         let (_, permits) = &self.workers[core.index()];
         let permit = timeout(request.timeout(), permits.acquire(tenant, 1)).await;
         let _permit = permit.map_err(|_elapsed| ServerError::overloaded(Refusal::HttpLimit))?;
-        let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-        let remaining_ms = millis(request.timeout()).saturating_sub(millis(arrived.elapsed()));
-        if let Some(options) = request.options_mut() {
-            // Zero would mean the default timeout.
-            options.timeout_ms = remaining_ms.max(1);
-        }
-        request.add_age(arrived.elapsed());
-        let limit = request.timeout() + RESPONSE_GRACE;
+        let limit = arrival.deadline.since(self.clock.instant()) + RESPONSE_GRACE;
         let (reply, response) = oneshot::channel();
-        self.send_request(
-            core,
-            ControlRequest::Request { tenant, client, request, sent_at: Instant::now().into_std(), reply },
-        )?;
+        self.send_request(core, ControlRequest::Request { tenant, client, request, arrival, reply })?;
         receive_within(limit, response).await?
     }
 
@@ -199,7 +192,7 @@ mod tests {
     fn handle(cores: u16, capacity: usize) -> (WorkerHandle, Vec<flume::Receiver<ControlMessage>>) {
         let (senders, receivers): (Vec<_>, _) = (0..cores).map(|_| flume::bounded(capacity)).unzip();
         let mailboxes = senders.into_iter().map(Mailbox::from).collect();
-        let handle = WorkerHandle::new(Ring::new(16), ShardMap { count: cores, salt: 1 }, mailboxes);
+        let handle = WorkerHandle::new(Clock::start(), Ring::new(16), ShardMap { count: cores, salt: 1 }, mailboxes);
         (handle, receivers)
     }
 

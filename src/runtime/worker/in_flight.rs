@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use sloop_replication::ids::RequestId;
+use sloop_replication::io::arrival::SentAt;
 use sloop_replication::io::tenant::Tenant;
 use sloop_wire::message::{Outcome, Request};
 use sloop_wire::types::{CoreId, Instant, Key};
@@ -39,8 +39,7 @@ pub struct InFlight {
     /// The key, unless the request is a listing.
     pub key: Option<Key>,
     pub started_at: Instant,
-    /// How long the request is known to have been queued before it started.
-    pub delay: Duration,
+    pub sent: SentAt,
     /// Whether the client has asked to wait until the key is absent.
     pub may_wait: bool,
     /// Whether the request's latency counts in this worker's load sample.
@@ -136,6 +135,8 @@ impl InFlightRequests {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use sloop_wire::message::Request;
     use sloop_wire::types::Key;
 
@@ -148,7 +149,7 @@ mod tests {
             class: DeadlineClass::of(Duration::ZERO),
             key: None,
             started_at: Instant(0),
-            delay: Duration::ZERO,
+            sent: SentAt::before(Instant(0), Duration::ZERO),
             may_wait: false,
             is_sampled: false,
             forward_deadline: forward_deadline.map(Instant),

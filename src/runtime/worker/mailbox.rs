@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use sloop_replication::ids::{RequestId, TicketId};
 use sloop_replication::io::SenderState;
+use sloop_replication::io::arrival::Arrival;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::peer::{PeerRequest, PeerResponse};
 use sloop_replication::repair::OutOfSync;
@@ -111,12 +112,12 @@ pub struct HttpClient {
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "nearly all messages are client requests")]
 pub enum ControlRequest {
-    /// A client request for this worker's shard. Its timeout starts now, unless it has waited through a stall.
+    /// A client request for this worker's shard.
     Request {
         tenant: Tenant,
         client: Option<Arc<HttpClient>>,
         request: Request,
-        sent_at: std::time::Instant,
+        arrival: Arrival,
         reply: oneshot::Sender<Outcome>,
     },
     /// Count and log a refusal of the HTTP port.
@@ -136,14 +137,14 @@ pub enum ControlRequest {
 #[derive(Debug)]
 pub enum WorkerMessage {
     /// A forwarded request for a key that this worker serves. `id` is the sender's id for it. All workers use the same
-    /// clock, so the deadline needs no conversion.
-    Forward { from: CoreId, id: RequestId, tenant: Tenant, request: Request, sent_at: Instant, deadline: Instant },
+    /// clock, so the times need no conversion.
+    Forward { from: CoreId, id: RequestId, tenant: Tenant, request: Request, sent_at: Instant, arrival: Arrival },
     /// The client of a forwarded write has given up. This must not overtake the write.
     Withdraw { from: CoreId, id: RequestId, tenant: Tenant },
     /// The outcome of a request that this worker has forwarded.
     Response { id: RequestId, outcome: Outcome },
     /// A peer's request for this worker's shard, which has arrived at the worker `from`.
-    Relay { from: CoreId, ticket: TicketId, sender: SenderState, request: PeerRequest, deadline: Instant },
+    Relay { from: CoreId, ticket: TicketId, sender: SenderState, request: PeerRequest, arrival: Arrival },
     /// The response to a request that this worker has relayed, and whether the responding worker is saturated.
     RelayResponse { ticket: TicketId, response: PeerResponse, is_saturated: bool },
     /// An I/O thread has completed a job.

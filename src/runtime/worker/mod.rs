@@ -11,7 +11,6 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use sloop_lsm::{Activity, DiskSpace};
 use sloop_replication::ids::Lsn;
@@ -208,13 +207,9 @@ impl Worker {
 
     pub fn on_control_request(&mut self, request: ControlRequest) {
         match request {
-            ControlRequest::Request { tenant, client, mut request, sent_at, reply } => {
-                let waited = sent_at.elapsed();
-                if waited < MIN_STALL {
-                    request.add_age(waited);
-                    self.route_request(Origin::Control(reply, client), tenant, request, Duration::ZERO);
-                } else if !reply.is_closed() {
-                    self.route_request(Origin::Control(reply, client), tenant, request, waited);
+            ControlRequest::Request { tenant, client, request, arrival, reply } => {
+                if !reply.is_closed() {
+                    self.route_request(Origin::Control(reply, client), tenant, request, arrival);
                 }
             }
             ControlRequest::Checkpoint { done } => {
@@ -251,14 +246,16 @@ impl Worker {
 
     pub fn on_message(&mut self, message: WorkerMessage) {
         match message {
-            WorkerMessage::Forward { from, id, tenant, request, sent_at, deadline } => {
+            WorkerMessage::Forward { from, id, tenant, request, sent_at, arrival } => {
                 let (origin, now) = (Origin::Worker(from, id), self.now.instant);
-                // Only the sender can tell whether the client has given up during a stall. If not, it tries again.
-                if request.is_write() && now.since(sent_at) >= MIN_STALL && now < deadline {
+                if let Err(error) = arrival.check(now, &request) {
+                    self.fail_request(origin, &request, arrival, error);
+                } else if request.is_write() && now.since(sent_at) >= MIN_STALL {
+                    // Only the sender can tell whether the client has given up during a stall. If not, it tries again.
                     let error = self.parts.metrics.record_refusal(Refusal::CoreStalled);
-                    self.fail_request(origin, &request, Duration::ZERO, error);
+                    self.fail_request(origin, &request, arrival, error);
                 } else {
-                    self.start_request(origin, tenant, request, Duration::ZERO, deadline);
+                    self.start_request(origin, tenant, request, arrival);
                 }
             }
             WorkerMessage::Withdraw { from, id, .. } => {
@@ -272,8 +269,8 @@ impl Worker {
                 self.on_outcome(id, outcome);
             }
             WorkerMessage::Response { .. } => {}
-            WorkerMessage::Relay { from, ticket, sender, request, deadline } => {
-                self.on_relayed_request((from, ticket), sender, request, deadline);
+            WorkerMessage::Relay { from, ticket, sender, request, arrival } => {
+                self.on_relayed_request((from, ticket), sender, request, arrival);
             }
             WorkerMessage::RelayResponse { ticket, response, is_saturated } => {
                 self.complete_peer_request(ticket, response, is_saturated);

@@ -9,11 +9,11 @@ use std::rc::{Rc, Weak};
 
 use sloop_replication::codec::peer::{PeerEnvelope, Probe};
 use sloop_replication::ids::TicketId;
+use sloop_replication::io::arrival::Arrival;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Input, SenderState};
 use sloop_replication::limits::MAX_PENDING_WRITE_BYTES;
 use sloop_replication::peer::{PeerRequest, PeerResponse, Rejection, peer_request_bytes};
-use sloop_store::driver::peer_request_deadline;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{Refusal, Reply, ServerError};
 use sloop_wire::timeouts::LINK_CHECK_INTERVAL;
@@ -67,17 +67,6 @@ impl InboundPeers {
     }
 }
 
-/// Whether it is too late to start a relayed request. A forwarded write may expire before its deadline, because its
-/// sender has retried it on another node.
-fn has_expired(now: Instant, request: &PeerRequest, deadline: Instant) -> bool {
-    match request {
-        PeerRequest::Forward(request) => {
-            request.time_left(request.timeout().saturating_sub(deadline.since(now))).is_err()
-        }
-        _ => deadline <= now,
-    }
-}
-
 /// Whether a response reports an edit, which a rejection would wrongly declare as not applied.
 fn is_edit_result(response: &PeerResponse) -> bool {
     matches!(response, PeerResponse::Outcome(outcome) if matches!(**outcome, Ok(Reply::Edit(_) | Reply::Group(_))))
@@ -101,22 +90,22 @@ impl Worker {
         {
             return self.reject(reply_to, Rejection::Timeout);
         }
-        let deadline =
-            peer_request_deadline(now, &request, timeout_ms, |request| connection.queueing_delay(now, request));
+        let arrival =
+            Arrival::of_peer_request(now, &request, timeout_ms, |request| connection.queueing_delay(now, request));
         let core = self.parts.cores.core_of(partition);
-        match deadline {
-            Err(rejection) => self.reject(reply_to, rejection),
-            Ok(deadline) if core == self.parts.id => {
-                let ticket = self.inbound_peers.insert(Origin::Direct(reply_to));
-                self.feed_shard(Input::PeerRequest { ticket, sender, request, deadline });
-            }
-            Ok(deadline) => self.relay(core, reply_to, sender, request, deadline),
+        if arrival.has_expired(now, &request) {
+            self.reject(reply_to, Rejection::Timeout);
+        } else if core == self.parts.id {
+            let ticket = self.inbound_peers.insert(Origin::Direct(reply_to));
+            self.feed_shard(Input::PeerRequest { ticket, sender, request, arrival });
+        } else {
+            self.relay(core, reply_to, sender, request, arrival);
         }
     }
 
     /// Passes a request to the worker of its shard. Small and large requests have separate memory limits, so that large
     /// ones never get small ones rejected.
-    fn relay(&mut self, to: CoreId, reply_to: ReplyTo, sender: SenderState, request: PeerRequest, deadline: Instant) {
+    fn relay(&mut self, to: CoreId, reply_to: ReplyTo, sender: SenderState, request: PeerRequest, arrival: Arrival) {
         let bytes = peer_request_bytes(&request);
         let relayed_bytes = &mut self.inbound_peers.relayed_bytes[Lane::of_size(bytes).index()];
         if *relayed_bytes >= self.parts.max_response_bytes.max(MAX_PENDING_WRITE_BYTES) {
@@ -125,9 +114,9 @@ impl Worker {
         }
         *relayed_bytes += bytes;
         self.parts.metrics.cross_core_peer_requests.increment(1);
-        let expires_at = deadline + RESPONSE_GRACE;
+        let expires_at = arrival.deadline + RESPONSE_GRACE;
         let ticket = self.inbound_peers.insert(Origin::Relayed { reply_to: Some(reply_to), expires_at, bytes });
-        let message = WorkerMessage::Relay { from: self.parts.id, ticket, sender, request, deadline };
+        let message = WorkerMessage::Relay { from: self.parts.id, ticket, sender, request, arrival };
         if self.parts.inboxes[to.index()].send(message).is_err() {
             self.respond(ticket, PeerResponse::Rejected(Rejection::ShuttingDown));
         }
@@ -139,15 +128,15 @@ impl Worker {
         (from, their_ticket): (CoreId, TicketId),
         sender: SenderState,
         request: PeerRequest,
-        deadline: Instant,
+        arrival: Arrival,
     ) {
         let ticket = self.inbound_peers.insert(Origin::Worker(from, their_ticket));
         if self.phase != Phase::Serving {
             self.respond(ticket, PeerResponse::Rejected(Rejection::ShuttingDown));
-        } else if has_expired(self.now.instant, &request, deadline) {
+        } else if arrival.has_expired(self.now.instant, &request) {
             self.respond(ticket, PeerResponse::Rejected(Rejection::Timeout));
         } else {
-            self.feed_shard(Input::PeerRequest { ticket, sender, request, deadline });
+            self.feed_shard(Input::PeerRequest { ticket, sender, request, arrival });
         }
     }
 

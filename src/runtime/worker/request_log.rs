@@ -78,7 +78,7 @@ impl RequestLog {
             (Some(access), _) => self.count_by_name(metrics, access),
             (None, _) => {}
         }
-        let latency = request.delay + now.since(request.started_at);
+        let latency = request.sent.age(now);
         if self.threshold.is_some_and(|threshold| latency >= threshold)
             && !request.may_wait
             && let Some(suppressed) = self.limit.admit((client.address.ip(), request.key.clone()))

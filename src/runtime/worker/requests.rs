@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use sloop_replication::ids::RequestId;
 use sloop_replication::io::Input;
+use sloop_replication::io::arrival::Arrival;
 use sloop_replication::io::tenant::Tenant;
-use sloop_store::driver::{is_load_sampled, request_deadline};
+use sloop_store::driver::is_load_sampled;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{
@@ -75,9 +76,7 @@ impl Worker {
             return self.send_to_redis(connection, position, Err(error));
         }
         let origin = Origin::Redis(Rc::clone(connection), position);
-        if let Err(error) = connection.check_abandoned(&request) {
-            return self.fail_request(origin, &request, Duration::ZERO, error);
-        }
+        let checked = connection.check_abandoned(&request);
         // A Redis client cannot choose a deadline, and any command may have to send a large value over a slow link.
         // After a stall or without a majority, it still fails after the default timeout.
         if request.key().is_some()
@@ -85,7 +84,11 @@ impl Worker {
         {
             options.timeout_ms = MAX_TIMEOUT.as_millis() as u32;
         }
-        self.route_request(origin, connection.tenant(), request, Duration::ZERO);
+        let arrival = Arrival::fresh(self.now.instant, request.timeout());
+        match checked {
+            Ok(()) => self.route_request(origin, connection.tenant(), request, arrival),
+            Err(error) => self.fail_request(origin, &request, arrival, error),
+        }
     }
 
     /// Rejects a frame that is not a valid request. The connection stays open, because later frames can still be read.
@@ -137,18 +140,19 @@ impl Worker {
         self.send(&connection, tag, &response);
     }
 
-    /// Routes a request of the binary protocol, unless it has been abandoned.
+    /// Routes a request of the binary protocol that has been queued for `delay`, unless it has been abandoned.
     #[inline(always)]
     fn route_binary(&mut self, origin: Origin, connection: &Connection, request: Request, delay: Duration) {
-        if let Err(error) = connection.check_abandoned(&request) {
-            return self.fail_request(origin, &request, delay, error);
+        let arrival = Arrival::new(self.now.instant, &request, delay);
+        match connection.check_abandoned(&request) {
+            Ok(()) => self.route_request(origin, connection.tenant(), request, arrival),
+            Err(error) => self.fail_request(origin, &request, arrival, error),
         }
-        self.route_request(origin, connection.tenant(), request, delay);
     }
 
     /// Fails a request that has not started, and counts it in the metrics.
-    pub(super) fn fail_request(&mut self, origin: Origin, request: &Request, delay: Duration, error: ServerError) {
-        let id = self.track(origin, request, delay, None);
+    pub(super) fn fail_request(&mut self, origin: Origin, request: &Request, arrival: Arrival, error: ServerError) {
+        let id = self.track(origin, request, arrival, None);
         self.on_outcome(id, Err(error));
     }
 
@@ -158,59 +162,46 @@ impl Worker {
         self.on_outcome(id, Err(error));
     }
 
-    /// Starts or forwards a request that has been queued for `delay`, unless its client has already timed out.
+    /// Starts or forwards a request, unless its client has already timed out.
     #[inline(always)]
-    pub(super) fn route_request(&mut self, origin: Origin, tenant: Tenant, request: Request, delay: Duration) {
+    pub(super) fn route_request(&mut self, origin: Origin, tenant: Tenant, request: Request, arrival: Arrival) {
         if let Some(key) = request.key() {
             self.hot_keys.record(self.now.instant, key);
         }
-        let deadline = match request_deadline(self.now.instant, &request, delay) {
-            Ok(deadline) => deadline,
-            Err(error) => return self.fail_request(origin, &request, delay, error),
-        };
+        if let Err(error) = arrival.check(self.now.instant, &request) {
+            return self.fail_request(origin, &request, arrival, error);
+        }
         let core = self.parts.cores.core_of(request.partition(self.parts.ring));
         if core == self.parts.id {
-            return self.start_request(origin, tenant, request, delay, deadline);
+            return self.start_request(origin, tenant, request, arrival);
         }
-        let id = self.track(origin, &request, delay, Some(deadline + RESPONSE_GRACE));
+        let id = self.track(origin, &request, arrival, Some(arrival.deadline + RESPONSE_GRACE));
         if !self.try_charge(id, tenant, &request) {
             return self.refuse(id, Refusal::RequestMemory);
         }
         self.requests.mark_withdrawable(id, &request, core, tenant);
         self.parts.metrics.cross_core_client_requests.increment(1);
         let message =
-            WorkerMessage::Forward { from: self.parts.id, id, tenant, request, sent_at: self.now.instant, deadline };
+            WorkerMessage::Forward { from: self.parts.id, id, tenant, request, sent_at: self.now.instant, arrival };
         if let Err(error) = self.parts.inboxes[core.index()].send(message) {
             self.on_outcome(id, Err(error));
         }
     }
 
     #[inline(always)]
-    pub(super) fn start_request(
-        &mut self,
-        origin: Origin,
-        tenant: Tenant,
-        request: Request,
-        delay: Duration,
-        deadline: Instant,
-    ) {
-        let id = self.track(origin, &request, delay, None);
+    pub(super) fn start_request(&mut self, origin: Origin, tenant: Tenant, request: Request, arrival: Arrival) {
+        let id = self.track(origin, &request, arrival, None);
         if self.phase != Phase::Serving {
             return self.on_outcome(id, Err(ServerError::ShuttingDown));
-        }
-        if deadline <= self.now.instant {
-            // This worker was paused or stuck while the request was in its inbox.
-            let waited_ms = u32::try_from(self.now.instant.since(deadline).as_millis()).unwrap_or(u32::MAX);
-            return self.on_outcome(id, Err(ServerError::TooLate { waited_ms }));
         }
         if !self.try_charge(id, tenant, &request) {
             return self.refuse(id, Refusal::RequestMemory);
         }
         if matches!(request, Request::ListKeys(_)) {
-            return self.enqueue_page(id, tenant, request, deadline);
+            return self.enqueue_page(id, tenant, request, arrival);
         }
         self.requests.mark_withdrawable(id, &request, self.parts.id, tenant);
-        self.feed_shard(Input::Request { id, tenant, request, deadline });
+        self.feed_shard(Input::Request { id, tenant, request, arrival });
     }
 
     #[inline(always)]
@@ -218,7 +209,7 @@ impl Worker {
         &mut self,
         origin: Origin,
         request: &Request,
-        delay: Duration,
+        arrival: Arrival,
         forward_deadline: Option<Instant>,
     ) -> RequestId {
         let (kind, class) = (OperationKind::of(request), DeadlineClass::of(request.timeout()));
@@ -228,7 +219,7 @@ impl Worker {
             class,
             key: request.key().cloned(),
             started_at: self.now.instant,
-            delay,
+            sent: arrival.sent,
             may_wait: request.may_wait(),
             // A forwarded request is sampled by the worker that serves it.
             is_sampled: forward_deadline.is_none() && is_load_sampled(request),

@@ -1,7 +1,10 @@
 //! Tests of a worker without an event loop: they call its handlers and read its channels.
 
+use std::time::Duration;
+
 use sloop_replication::causality::{ContextKey, VersionSet};
 use sloop_replication::ids::RequestId;
+use sloop_replication::io::arrival::Arrival;
 use sloop_replication::quorum::Quorums;
 use sloop_replication::ring::View;
 use sloop_wire::message::{Expiry, Get, Outcome, Put, ReadResult, Reply, Request, RequestOptions, WriteMode};
@@ -13,9 +16,8 @@ use crate::fixtures::{CORES, TestWorker, key_of, put, ring};
 impl TestWorker {
     fn request(&mut self, tenant: Tenant, request: Request) -> oneshot::Receiver<Outcome> {
         let (reply, response) = oneshot::channel();
-        #[expect(clippy::disallowed_methods, reason = "the control thread has its own clock")]
-        let sent_at = std::time::Instant::now();
-        self.worker.on_control_request(ControlRequest::Request { tenant, client: None, request, sent_at, reply });
+        let arrival = Arrival::new(self.worker.instant(), &request, Duration::ZERO);
+        self.worker.on_control_request(ControlRequest::Request { tenant, client: None, request, arrival, reply });
         response
     }
 
@@ -86,7 +88,7 @@ fn forwarded_requests_are_scheduled_fairly() {
     let (greedy, modest) = (Tenant::named("greedy"), Tenant::named("modest"));
     node.worker.record_tenant(greedy);
     node.worker.record_tenant(modest);
-    let deadline = node.worker.instant() + Duration::from_secs(60);
+    let arrival = Arrival::fresh(node.worker.instant(), Duration::from_secs(60));
     // A get with an expiry is invalid, so it fails without a disk read.
     let options = RequestOptions { expiry: Some(Expiry::After(1_000)), ..RequestOptions::default() };
     let forward = |id, tenant| {
@@ -97,7 +99,7 @@ fn forwarded_requests_are_scheduled_fairly() {
             tenant,
             request,
             sent_at: Instant::default(),
-            deadline,
+            arrival,
         }
     };
     let completed = |node: &TestWorker| -> Vec<u64> {

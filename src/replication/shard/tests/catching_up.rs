@@ -97,8 +97,8 @@ impl Source {
         let mut first = BTreeSet::new();
         for i in 0..30 {
             let request = Request::Get(Get::new(key(&i.to_string())));
-            let deadline = self.now + DEFAULT_TIMEOUT;
-            self.feed(Input::Request { id: RequestId(i), tenant: Tenant::SOLE, request, deadline });
+            let arrival = Arrival::fresh(self.now, DEFAULT_TIMEOUT);
+            self.feed(Input::Request { id: RequestId(i), tenant: Tenant::SOLE, request, arrival });
             first.insert(std::mem::take(&mut self.asked)[0]);
         }
         first

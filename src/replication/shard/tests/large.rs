@@ -41,10 +41,10 @@ impl Cluster {
     /// Sends a request to the first node, and runs the cluster until it is idle.
     fn call(&mut self, request: Request) -> Outcome {
         self.requests += 1;
-        let deadline = Instant(0) + DEFAULT_TIMEOUT;
+        let arrival = Arrival::fresh(Instant(0), DEFAULT_TIMEOUT);
         let mut inputs = VecDeque::from([(
             0,
-            Input::Request { id: RequestId(self.requests), tenant: Tenant::SOLE, request, deadline },
+            Input::Request { id: RequestId(self.requests), tenant: Tenant::SOLE, request, arrival },
         )]);
         let mut reply = None;
         while let Some((node, input)) = inputs.pop_front() {
@@ -84,7 +84,8 @@ impl Cluster {
                 }
                 let ticket = TicketId(self.senders.len() as u64);
                 self.senders.push((node, id));
-                Some((to, Input::PeerRequest { ticket, sender, request, deadline }))
+                let arrival = Arrival::fresh(Instant(0), deadline.since(Instant(0)));
+                Some((to, Input::PeerRequest { ticket, sender, request, arrival }))
             }
             Effect::PeerResponse { ticket, response } => {
                 let (sender, request) = self.senders[ticket.0 as usize];

@@ -66,10 +66,10 @@ fn scans_in_flight_are_limited() {
     let mut effects = Effects::new();
     let request = |shard: &mut Shard, id: usize, effects: &mut Effects| {
         let (id, request) = (RequestId(id as u64), Request::ListKeys(keys("", None, 1)));
-        let deadline = Instant(0) + DEFAULT_TIMEOUT;
+        let arrival = Arrival::fresh(Instant(0), DEFAULT_TIMEOUT);
         shard.handle(
             Now::default(),
-            Input::Request { id, tenant: Tenant::SOLE, request, deadline },
+            Input::Request { id, tenant: Tenant::SOLE, request, arrival },
             &mut Uncached::default(),
             effects,
         );

@@ -153,7 +153,8 @@ impl Harness {
     fn request(&mut self, request: Request) -> RequestId {
         self.requests += 1;
         let id = RequestId(self.requests);
-        self.feed(Input::Request { id, tenant: self.tenant, request, deadline: self.now + DEFAULT_TIMEOUT });
+        let arrival = Arrival::new(self.now, &request, Duration::ZERO);
+        self.feed(Input::Request { id, tenant: self.tenant, request, arrival });
         id
     }
 

@@ -18,8 +18,8 @@ impl Harness {
     /// Delivers a request from a peer with the same layout.
     pub(super) fn receive_request(&mut self, request: PeerRequest) {
         let sender = SenderState { layout: self.shard.state.view.newest_layout_id(), ..SenderState::default() };
-        let deadline = self.now + DEFAULT_TIMEOUT;
-        self.feed(Input::PeerRequest { ticket: TicketId(1), sender, request, deadline });
+        let arrival = Arrival::fresh(self.now, DEFAULT_TIMEOUT);
+        self.feed(Input::PeerRequest { ticket: TicketId(1), sender, request, arrival });
     }
 }
 
@@ -68,8 +68,8 @@ fn gateway_passes_on_the_coordinators_gc_round() {
     };
 
     let request = PeerRequest::Merge(Merge { pass_to: [other].into(), ..merge.clone() });
-    let deadline = Instant(0) + DEFAULT_TIMEOUT;
-    let effects = handle(Input::PeerRequest { ticket: TicketId(1), sender: stale, request, deadline });
+    let arrival = Arrival::fresh(Instant(0), DEFAULT_TIMEOUT);
+    let effects = handle(Input::PeerRequest { ticket: TicketId(1), sender: stale, request, arrival });
     let [Effect::PeerRequest { to, id, sender, request, .. }] = &effects[..] else { panic!("{effects:?}") };
     assert_eq!((*to, *sender, request), (other, stale, &PeerRequest::Merge(merge)));
 
@@ -263,8 +263,8 @@ fn delete_succeeds_when_all_replicas_are_undecodable() {
     let view = View { layout, members, epoch: 1, ..views.into_iter().find(|view| view.me == first).unwrap() };
     let mut shard = Shard::new(Instant(0), ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view));
 
-    let deadline = Instant(0) + DEFAULT_TIMEOUT;
-    let request = Input::Request { id: RequestId(1), tenant: Tenant::SOLE, request, deadline };
+    let arrival = Arrival::fresh(Instant(0), DEFAULT_TIMEOUT);
+    let request = Input::Request { id: RequestId(1), tenant: Tenant::SOLE, request, arrival };
     let mut inputs = std::collections::VecDeque::from([request]);
     let mut reply = None;
     while let Some(input) = inputs.pop_front() {

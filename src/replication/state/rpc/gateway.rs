@@ -57,11 +57,11 @@ impl PassedWrite {
 impl ShardState {
     /// Sends a merge to the replicas in its `pass_to`, and returns where this node's own response to it must go.
     pub(crate) fn pass_on(&mut self, reply_to: ReplyTo, sender: SenderState, merge: &mut Merge) -> ReplyTo {
-        let ReplyTo { requester: Requester::Peer(ticket), deadline } = reply_to else { return reply_to };
+        let ReplyTo { requester: Requester::Peer(ticket), arrival } = reply_to else { return reply_to };
         let now = self.now.instant;
         let others = std::mem::take(&mut merge.pass_to);
         let partition = self.ring.partition(&merge.key);
-        let options = SendOptions { sender: Some(sender), timeout: deadline.since(now), is_repeat: false };
+        let options = SendOptions { sender: Some(sender), timeout: arrival.deadline.since(now), is_repeat: false };
         for &to in &others {
             self.send_with(to, partition, PeerRequest::Merge(merge.clone()), RpcPurpose::PassedOn(ticket), options);
         }
@@ -71,10 +71,10 @@ impl ShardState {
             responses: Vec::new(),
             arrived_at: now,
             max_lag: EXTRA_REPLICA_WAIT + transfer_time,
-            respond_at: deadline,
+            respond_at: arrival.deadline,
         };
         self.passed_writes.0.insert(ticket, write);
-        ReplyTo { requester: Requester::OwnCopy(ticket), deadline }
+        ReplyTo { requester: Requester::OwnCopy(ticket), arrival }
     }
 
     /// Records the result of one replica's merge, and responds to the coordinator if it was the last.

@@ -2,6 +2,7 @@
 
 use sloop_replication::codec::peer::{decode_peer_response, encode_peer_request};
 use sloop_replication::ids::TicketId;
+use sloop_replication::io::arrival::Arrival;
 use sloop_replication::peer::Rejection;
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, Request, RequestOptions, SendTime};
 
@@ -44,7 +45,9 @@ impl TestWorker {
     /// Returns the peer requests that have arrived since the last call.
     pub(super) fn take_requests(&mut self) -> Vec<(TicketId, SenderState, PeerRequest, Instant)> {
         let request = |input| match input {
-            Input::PeerRequest { ticket, sender, request, deadline } => Some((ticket, sender, request, deadline)),
+            Input::PeerRequest { ticket, sender, request, arrival } => {
+                Some((ticket, sender, request, arrival.deadline))
+            }
             _ => None,
         };
         self.take_inputs().into_iter().filter_map(request).collect()
@@ -198,13 +201,13 @@ fn request_for_another_core_is_relayed() {
 #[test]
 fn relayed_request_is_answered_through_its_relay() {
     let mut node = TestWorker::new().intercepting();
-    let (from, deadline) = (CoreId(1), node.worker.instant() + TIMEOUT);
+    let (from, arrival) = (CoreId(1), Arrival::fresh(node.worker.instant(), TIMEOUT));
     node.worker.on_message(WorkerMessage::Relay {
         from,
         ticket: TicketId(7),
         sender: SENDER,
         request: fetch(),
-        deadline,
+        arrival,
     });
     let tickets = node.receive_requests(1);
     node.respond(tickets[0], found(10));
@@ -221,9 +224,9 @@ fn abandoned_forward_is_not_started_after_its_relay() {
     let options = RequestOptions { timeout_ms: 30_000, send_time, ..RequestOptions::default() };
     let request = PeerRequest::Forward(Box::new(Request::Get(Get { options, ..Get::new(key_of(CoreId(0))) })));
     // The request has waited for 10 of its 30 s.
-    let deadline = node.worker.instant() + Duration::from_secs(20);
+    let arrival = Arrival::of_peer_request(node.worker.instant(), &request, 0, |_| Duration::from_secs(10));
     let ticket = TicketId(7);
-    node.worker.on_message(WorkerMessage::Relay { from: CoreId(1), ticket, sender: SENDER, request, deadline });
+    node.worker.on_message(WorkerMessage::Relay { from: CoreId(1), ticket, sender: SENDER, request, arrival });
     let WorkerMessage::RelayResponse { response, .. } = node.other.try_recv().unwrap() else { panic!() };
     assert_eq!(response, PeerResponse::Rejected(Rejection::Timeout));
 }

@@ -13,16 +13,15 @@ use sloop_replication::admission::MIN_WINDOW;
 use sloop_replication::admission::queueing_delay::QueueingDelay;
 use sloop_replication::codec::peer;
 use sloop_replication::ids::{PeerRequestId, RequestId, ScanId, TicketId};
+use sloop_replication::io::arrival::Arrival;
 use sloop_replication::io::ingest::Run;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Append, Effect, Effects, Input, LoadMode, Mutation, Scan, SenderState};
 use sloop_replication::limits::LATENCY_OBJECTIVE;
-use sloop_replication::peer::{PeerRequest, PeerResponse, RpcError};
+use sloop_replication::peer::{PeerRequest, PeerResponse, Rejection, RpcError};
 use sloop_replication::ring::ChangeStep;
 use sloop_replication::shard::Shard;
-use sloop_store::driver::{
-    BUSY_TICK, IDLE_TICK, is_load_sampled, peer_request_deadline, peer_timeout_ms, request_deadline,
-};
+use sloop_store::driver::{BUSY_TICK, IDLE_TICK, is_load_sampled, peer_timeout_ms};
 use sloop_store::wal::{SegmentId, SegmentSalt, WalWrite};
 use sloop_store::{DiskError, Engine, Fetch, PartitionKey, QueueRead, ShardDriver, UnflushedKey};
 use sloop_wire::encode_response;
@@ -275,11 +274,12 @@ impl SimWorker {
         let now = self.instant(env);
         self.client_requests.insert(id, InFlight { caller, started_at: now, is_sampled: is_load_sampled(&request) });
         let delay = self.queueing_delay(RequestSource::Client(caller.client), &request, env);
-        let deadline = request_deadline(now, &request, delay);
-        let timeout = deadline.as_ref().ok().map(|deadline| deadline.since(now));
+        let arrival = Arrival::new(now, &request, delay);
+        let checked = arrival.check(now, &request);
+        let timeout = checked.is_ok().then(|| arrival.deadline.since(now));
         env.checker.on_arrived(env.now, caller, (self.addr.node, self.addr.core), timeout);
-        match deadline {
-            Ok(deadline) => self.feed(Input::Request { id, tenant: Tenant::SOLE, request, deadline }, env),
+        match checked {
+            Ok(()) => self.feed(Input::Request { id, tenant: Tenant::SOLE, request, arrival }, env),
             Err(error) => self.reply(id, Err(error), env),
         }
     }
@@ -300,9 +300,11 @@ impl SimWorker {
         env.coverage.record_peer_request(&request);
         let (now, ticket) = (self.instant(env), reply_to.ticket);
         let delay = |request: &Request| self.queueing_delay(RequestSource::Peer(reply_to.addr), request, env);
-        match peer_request_deadline(now, &request, timeout_ms, delay) {
-            Ok(deadline) => self.feed(Input::PeerRequest { ticket, sender, request, deadline }, env),
-            Err(rejection) => self.respond(ticket, &PeerResponse::Rejected(rejection), env),
+        let arrival = Arrival::of_peer_request(now, &request, timeout_ms, delay);
+        if arrival.has_expired(now, &request) {
+            self.respond(ticket, &PeerResponse::Rejected(Rejection::Timeout), env);
+        } else {
+            self.feed(Input::PeerRequest { ticket, sender, request, arrival }, env);
         }
     }
 

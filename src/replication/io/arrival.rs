@@ -1,0 +1,114 @@
+//! The age and the deadline of a request. The port that receives it computes them, and they do not change afterwards.
+
+use std::time::Duration;
+
+use sloop_wire::limits::MAX_TIMEOUT;
+use sloop_wire::message::{Request, ServerError};
+use sloop_wire::types::Instant;
+
+use crate::peer::PeerRequest;
+
+/// When something was sent, in microseconds on this node's monotonic clock. That may be before the clock started.
+#[derive(Clone, Copy, Debug)]
+pub struct SentAt(i64);
+
+impl SentAt {
+    /// Returns the time that lies `age` before `now`.
+    #[inline]
+    pub fn before(now: Instant, age: Duration) -> SentAt {
+        SentAt(now.0.cast_signed().saturating_sub(i64::try_from(age.as_micros()).unwrap_or(i64::MAX)))
+    }
+
+    /// Returns the time that has passed until `now`, saturating at zero.
+    #[inline]
+    pub fn age(self, now: Instant) -> Duration {
+        Duration::from_micros(now.0.saturating_sub_signed(self.0))
+    }
+
+    /// Returns the age in the unit of [`RequestOptions::age_ms`](sloop_wire::message::RequestOptions::age_ms).
+    pub(crate) fn age_ms(self, now: Instant) -> u32 {
+        u32::try_from(self.age(now).as_millis()).unwrap_or(u32::MAX)
+    }
+}
+
+/// When a request was sent, and until when its sender waits.
+#[derive(Clone, Copy, Debug)]
+pub struct Arrival {
+    /// When the first attempt was sent. The timestamp of a write counts from then, so that a late attempt cannot undo
+    /// later writes.
+    pub first_sent: SentAt,
+    /// When this attempt was sent.
+    pub sent: SentAt,
+    /// When this attempt times out.
+    pub deadline: Instant,
+}
+
+impl Arrival {
+    /// Returns the arrival of a client request that has spent `delay` on its way to the port.
+    #[inline]
+    pub fn new(now: Instant, request: &Request, delay: Duration) -> Arrival {
+        let options = request.options();
+        let sent = SentAt::before(now, delay);
+        let first_sent = SentAt(sent.0.saturating_sub(i64::from(options.age_ms) * 1_000));
+        Arrival { first_sent, sent, deadline: now + options.timeout().saturating_sub(delay) }
+    }
+
+    /// Returns the arrival of a first attempt that has just been sent.
+    #[inline]
+    pub fn fresh(now: Instant, timeout: Duration) -> Arrival {
+        let sent = SentAt::before(now, Duration::ZERO);
+        Arrival { first_sent: sent, sent, deadline: now + timeout }
+    }
+
+    /// Returns the arrival of a peer request with a timeout of `timeout_ms`. A forwarded client request carries its own
+    /// timeout, which includes its `delay`.
+    #[inline]
+    pub fn of_peer_request(
+        now: Instant,
+        request: &PeerRequest,
+        timeout_ms: u32,
+        delay: impl FnOnce(&Request) -> Duration,
+    ) -> Arrival {
+        match request {
+            PeerRequest::Forward(request) => Arrival::new(now, request, delay(request)),
+            _ => Arrival::fresh(now, Duration::from_millis(timeout_ms.into()).min(MAX_TIMEOUT)),
+        }
+    }
+
+    /// Checks whether a client request may still start. Each worker does so when it gets the request.
+    ///
+    /// # Errors
+    /// [`ServerError::TooLate`] if its sender has timed out, or has moved on to another node.
+    #[inline]
+    pub fn check(&self, now: Instant, request: &Request) -> Result<(), ServerError> {
+        request.time_left(self.sent.age(now)).map(|_| ())
+    }
+
+    /// Returns whether it is too late to start a peer request.
+    #[inline]
+    pub fn has_expired(&self, now: Instant, request: &PeerRequest) -> bool {
+        match request {
+            PeerRequest::Forward(request) => self.check(now, request).is_err(),
+            _ => self.deadline <= now,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_wire::message::{Get, RequestOptions};
+    use sloop_wire::types::Key;
+
+    use super::*;
+
+    #[test]
+    fn age_includes_transit_and_may_exceed_the_uptime() {
+        let options = RequestOptions { age_ms: 60_000, timeout_ms: 1_000, ..RequestOptions::default() };
+        let request = Request::Get(Get { options, ..Get::new(Key::new("a").unwrap()) });
+        let arrival = Arrival::new(Instant(0), &request, Duration::from_millis(300));
+        assert_eq!([0, 50_000].map(|now| arrival.first_sent.age_ms(Instant(now))), [60_300, 60_350]);
+        assert_eq!(arrival.deadline, Instant(700_000));
+        assert_eq!(arrival.check(Instant(699_999), &request), Ok(()));
+        assert_eq!(arrival.check(arrival.deadline, &request), Err(ServerError::TooLate { waited_ms: 1_000 }));
+    }
+}

@@ -279,9 +279,15 @@ impl Admission {
         flow.queue.push_back(Queued { id, request: Box::new(request), arrival, queued_at: now, expires_at });
     }
 
-    /// Frees the slot of a request, if it has one. Failures do not count as throughput.
+    /// Frees the slot of a request that has been answered.
     #[inline]
     pub(crate) fn on_reply(&mut self, now: Instant, id: RequestId, outcome: &Outcome) {
+        self.free_slot(now, id, matches!(outcome, Ok(_) | Err(ServerError::PreconditionFailed { .. })));
+    }
+
+    /// Frees the slot of a request, if it has one. It counts as throughput if it `has_succeeded`.
+    #[inline]
+    pub(crate) fn free_slot(&mut self, now: Instant, id: RequestId, has_succeeded: bool) {
         let Some(Started { flow: flow_id, at, bytes }) = self.in_flight.remove(&id) else { return };
         let flow = self.flows.get_or_default(flow_id);
         flow.in_flight -= 1;
@@ -291,7 +297,7 @@ impl Admission {
         let is_slow_read = flow_id.kind == Kind::Read && latency > flow.target * SLOW_READ_FACTOR;
         flow.penalty =
             if is_slow_read { flow.min_window.min(flow.penalty + 1) } else { flow.penalty.saturating_sub(1) };
-        if matches!(outcome, Ok(_) | Err(ServerError::PreconditionFailed { .. })) {
+        if has_succeeded {
             flow.last_finished_at = now;
             // Group commit finishes requests in bursts, so only the part that was done within the target counts.
             flow.finished += if latency <= flow.target { SCALE } else { SCALE * micros(flow.target) / micros(latency) };

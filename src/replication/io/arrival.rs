@@ -41,6 +41,8 @@ pub struct Arrival {
     pub sent: SentAt,
     /// When this attempt times out.
     pub deadline: Instant,
+    /// Whether the sender would try another node after an error. A Redis client would not.
+    pub can_fail_over: bool,
 }
 
 impl Arrival {
@@ -50,14 +52,14 @@ impl Arrival {
         let options = request.options();
         let sent = SentAt::before(now, delay);
         let first_sent = SentAt(sent.0.saturating_sub(i64::from(options.age_ms) * 1_000));
-        Arrival { first_sent, sent, deadline: now + options.timeout().saturating_sub(delay) }
+        Arrival { first_sent, sent, deadline: now + options.timeout().saturating_sub(delay), can_fail_over: true }
     }
 
     /// Returns the arrival of a first attempt that has just been sent.
     #[inline]
     pub fn fresh(now: Instant, timeout: Duration) -> Arrival {
         let sent = SentAt::before(now, Duration::ZERO);
-        Arrival { first_sent: sent, sent, deadline: now + timeout }
+        Arrival { first_sent: sent, sent, deadline: now + timeout, can_fail_over: true }
     }
 
     /// Returns the arrival of a peer request with a timeout of `timeout_ms`. A forwarded client request carries its own

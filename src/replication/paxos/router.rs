@@ -2,7 +2,8 @@
 //! choice, but two proposers in one partition keep ending each other's ballots.
 //!
 //! The node that a client has asked tries the replicas in order, without hedges, and starts over for up to 5 s.
-//! A node that gets a forwarded request proposes it, or else returns it.
+//! If it reaches no majority, it gives up early, unless the client cannot try another node. A node that gets a
+//! forwarded request proposes it, or else returns it.
 //!
 //! Nodes may disagree about who responds. A replica that an earlier one has outbid therefore *yields* for a while: it
 //! forwards all requests to the earlier replicas, and those of its own clients also to the later ones, which may reach
@@ -22,6 +23,7 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId};
 
 use super::writers::{Writers, check_client_id};
 use crate::collections::timers::Timers;
+use crate::ids::RequestId;
 use crate::io::store::{AdmissionError, LocalStore};
 use crate::limits::{
     FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MIN_BULK_VALUE_BYTES, MIN_LARGE_SET_BYTES, ROUTE_RETRY_DELAY, WAIT_MARGIN,
@@ -39,6 +41,8 @@ pub(crate) struct Router {
     requests: RequestTable<Pending>,
     /// The requests whose next proposer has to be chosen.
     pub(super) unrouted: VecDeque<Requester>,
+    /// The requests that wait for a majority to return, and must not keep others from being admitted meanwhile.
+    pub(crate) parked: Vec<RequestId>,
     /// Each timer belongs to one attempt of a request.
     timers: Timers<(Requester, u32)>,
     writers: Writers,
@@ -87,6 +91,7 @@ impl Router {
         Router {
             requests: RequestTable::new(seed),
             unrouted: VecDeque::new(),
+            parked: Vec::new(),
             timers: Timers::default(),
             writers: Writers::new(seed, first_writer),
             full_acceptors: BTreeMap::new(),
@@ -191,7 +196,14 @@ impl Router {
                 Err(error) => pending.on_failed(error),
             }
         }
-        if requester.is_origin() && pending.start_over(state) {
+        let is_cut_off = pending.is_cut_off(state);
+        let is_patient = !reply_to.arrival.can_fail_over
+            && !pending.may_have_written
+            && reply_to.arrival.first_sent.age(now) < DEFAULT_TIMEOUT;
+        if requester.is_origin() && pending.start_over(state, !is_cut_off || is_patient) {
+            if is_cut_off && let Requester::Client(id) = requester {
+                self.parked.push(id);
+            }
             self.timers.set(now, now + ROUTE_RETRY_DELAY, (requester, pending.attempt));
         } else {
             self.fail(state, requester);
@@ -447,8 +459,14 @@ impl Pending {
         self.error = error.or(self.error.take());
     }
 
+    /// Returns whether no majority of the replicas is reachable, even after a moment.
+    fn is_cut_off(&self, state: &ShardState) -> bool {
+        let has_link = |node| state.verdict(self.partition, node) < Verdict::Unreachable;
+        state.now.instant.since(self.arrived_at) >= BYPASS_DELAY && !state.is_majority_where(self.partition, has_link)
+    }
+
     /// Prepares to try all replicas again. Returns false if that is pointless, so that the client can try another node.
-    fn start_over(&mut self, state: &ShardState) -> bool {
+    fn start_over(&mut self, state: &ShardState, may_succeed: bool) -> bool {
         self.tried.clear();
         if self.error == Some(ServerError::DiskFull) && !needs_space(&self.request) && !self.request.options().retry {
             self.mark_as_retry();
@@ -457,8 +475,6 @@ impl Pending {
         let age = state.now.instant.since(self.arrived_at);
         // Uncertainty about the time that outlasts new measurements of the clocks needs an operator.
         self.may_start_over |= self.error == Some(ServerError::ClocksDisagree) && age < 2 * SAMPLE_INTERVAL;
-        let has_link = |node| state.verdict(self.partition, node) < Verdict::Unreachable;
-        let may_succeed = age < BYPASS_DELAY || state.is_majority_where(self.partition, has_link);
         may_succeed && (std::mem::take(&mut self.may_start_over) || self.error.is_none())
     }
 

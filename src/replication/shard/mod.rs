@@ -129,6 +129,9 @@ impl Shard {
             }
             if self.paxos.has_work(&self.state) {
                 self.paxos.run(&mut self.state, store);
+                for id in self.paxos.router.parked.drain(..) {
+                    self.admission.free_slot(now.instant, id, false);
+                }
             }
             self.coordinator.finish_gets(&mut self.state);
             for effect in &self.state.effects[counted..] {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sloop_replication::ids::RequestId;
 use sloop_replication::io::Input;
-use sloop_replication::io::arrival::Arrival;
+use sloop_replication::io::arrival::{Arrival, SentAt};
 use sloop_replication::io::tenant::Tenant;
 use sloop_store::driver::is_load_sampled;
 use sloop_wire::frame::CorrelationId;
@@ -26,7 +26,6 @@ use super::{Phase, Worker};
 use crate::metrics::worker::{DeadlineClass, OperationKind};
 use crate::net::batch;
 use crate::net::batch::Batch;
-use crate::net::client_status::ClientStatus;
 use crate::net::inbound::{Connection, ReceivedRequest, RequestTag};
 use crate::net::redis::{Attempt, Context};
 
@@ -71,7 +70,8 @@ impl Worker {
 
     /// Routes a request of a Redis session, unless it is forbidden or has been abandoned.
     #[inline(always)]
-    fn on_redis_request(&mut self, connection: &Rc<Connection>, Attempt { position, mut request }: Attempt) {
+    fn on_redis_request(&mut self, connection: &Rc<Connection>, attempt: Attempt) {
+        let Attempt { position, mut request, started_at } = attempt;
         if let Err(error) = connection.check(&request) {
             return self.send_to_redis(connection, position, Err(error));
         }
@@ -84,7 +84,11 @@ impl Worker {
         {
             options.timeout_ms = MAX_TIMEOUT.as_millis() as u32;
         }
-        let arrival = Arrival::fresh(self.now.instant, request.timeout());
+        let arrival = Arrival {
+            first_sent: SentAt::before(started_at, Duration::ZERO),
+            can_fail_over: false,
+            ..Arrival::fresh(self.now.instant, request.timeout())
+        };
         match checked {
             Ok(()) => self.route_request(origin, connection.tenant(), request, arrival),
             Err(error) => self.fail_request(origin, &request, arrival, error),
@@ -277,7 +281,6 @@ impl Worker {
             is_throttled: false,
             is_congested: false,
             access: None,
-            client_status: ClientStatus::default(),
         }
     }
 

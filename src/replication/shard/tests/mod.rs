@@ -7,6 +7,7 @@ mod hung;
 mod overload;
 mod large;
 mod listing;
+mod minority;
 mod peers;
 mod verdict;
 

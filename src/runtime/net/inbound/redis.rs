@@ -60,7 +60,6 @@ impl Connection {
         let mut session = session.borrow_mut();
         self.in_flight.set(self.in_flight.get() - 1);
         self.record_response_bytes(value_bytes(&outcome) + key_bytes(&outcome));
-        let cx = Context { client_status: self.client_status(), ..cx };
         let bytes = self.stream.enqueue(|out| session.on_outcome(cx, out, position, outcome, must_shed));
         if !self.is_closed() && (self.input_charge.get() > 0 || session.queued_bytes() > 0) {
             // The next read updates the charge.

@@ -23,7 +23,6 @@ use super::shared::{Counters, with_scripts};
 use super::steps::{Attempt, Steps, Target};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::auth::{Access, Authenticator, Permission, TokenHash};
-use crate::net::client_status::ClientStatus;
 
 /// Maximum size of a MULTI queue, in bytes, while the tenant's input exceeds its share of memory.
 const MAX_THROTTLED_QUEUE_BYTES: usize = 64 * 1024;
@@ -52,8 +51,6 @@ pub struct Context<'a> {
     pub is_congested: bool,
     /// The authorization of the client, unless its token has been revoked.
     pub access: Option<&'a Access>,
-    /// Whether the client still waits for its replies.
-    pub client_status: ClientStatus,
 }
 
 impl Context<'_> {
@@ -154,7 +151,7 @@ impl Session {
     /// Handles the outcome of a request, and appends the replies whose turn has come. `must_shed` says that the worker
     /// has no memory for the value.
     pub fn on_outcome(&mut self, cx: Context, out: &mut BytesMut, position: u64, outcome: Outcome, must_shed: bool) {
-        self.steps.on_outcome(cx.now, position, outcome, must_shed, cx.client_status);
+        self.steps.on_outcome(cx.now, position, outcome, must_shed);
         self.steps.put_replies(out, self.client.protocol, cx.cluster_time);
         self.count_rejections(cx);
     }

@@ -18,7 +18,6 @@ use super::rename::Rename;
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::MAX_CLIENT_REQUESTS;
 use crate::net::batch::{key_bytes, value_bytes};
-use crate::net::client_status::ClientStatus;
 
 /// Limit on the bytes of requests and replies that one connection holds in its pipeline.
 pub const MAX_HELD_BYTES: usize = 1024 * 1024;
@@ -40,6 +39,8 @@ pub struct Attempt {
     /// Its place in the pipeline, under which its outcome is expected.
     pub position: u64,
     pub request: Request,
+    /// When it was first started, which is earlier if it has been shed.
+    pub started_at: Instant,
 }
 
 /// Where the outcome of a request goes.
@@ -191,10 +192,10 @@ impl Steps {
         let (Step::Request { request, started_at, .. }, ..) = self.pipeline.get_mut(position) else {
             unreachable!("only requests run");
         };
-        started_at.get_or_insert(now);
+        let started_at = *started_at.get_or_insert(now);
         // One hedged read serves a whole group of reads.
         let request = if request.is_write() { request.clone() } else { request.parts()[0].clone() };
-        Some(Attempt { position, request })
+        Some(Attempt { position, request, started_at })
     }
 
     /// Returns whether there is room for a result of `bytes`. That of the first step leaves at once.
@@ -204,14 +205,7 @@ impl Steps {
 
     /// Finishes a request, or lets it run again. A value that was read is dropped if it would have to wait in a full
     /// pipeline, or if the worker `must_shed` it. Later requests for its key still wait, so it can be read again.
-    pub(super) fn on_outcome(
-        &mut self,
-        now: Instant,
-        position: u64,
-        mut result: Outcome,
-        must_shed: bool,
-        client_status: ClientStatus,
-    ) {
+    pub(super) fn on_outcome(&mut self, now: Instant, position: u64, mut result: Outcome, must_shed: bool) {
         let mut result_bytes = value_bytes(&result) + key_bytes(&result);
         let fits = self.may_hold(position, result_bytes);
         let (Step::Request { request, target, started_at, outcome }, bytes, _) = self.pipeline.get_mut(position) else {
@@ -227,7 +221,6 @@ impl Steps {
         let age = started_at.map_or(Duration::MAX, |at| now.since(at));
         let must_retry = match &result {
             Ok(_) => is_sheddable && !fits,
-            Err(ServerError::NoMajority { .. }) if client_status.has_given_up(age) => false,
             Err(error) => is_transient(error, request) && age < DEFAULT_TIMEOUT,
         };
         if must_retry {
@@ -326,13 +319,13 @@ fn writes_and_returns_value(request: &Request) -> bool {
     request.is_write() && request.parts().iter().any(returns_value)
 }
 
-/// Returns whether the request had no effect, and may succeed on this node in a moment.
+/// Returns whether the request had no effect, and nothing has retried it yet. That applies to one that was shed, and to
+/// the page of a listing.
 fn is_transient(error: &ServerError, request: &Request) -> bool {
-    match error {
-        ServerError::Overloaded { .. } | ServerError::NoMajority { .. } => true,
-        ServerError::QuorumNotMet { .. } => !request.is_write(),
-        _ => false,
-    }
+    matches!(
+        (error, request),
+        (ServerError::Overloaded { .. }, _) | (ServerError::QuorumNotMet { .. }, Request::ListKeys(_))
+    )
 }
 
 #[cfg(test)]
@@ -342,7 +335,6 @@ mod tests {
 
     use super::*;
     use crate::fixtures::put;
-    use crate::net::client_status::MIN_STALL;
 
     const START: Instant = Instant(0);
 
@@ -374,29 +366,19 @@ mod tests {
     fn overloaded_request_is_retried_until_timeout() {
         let mut steps = gets(&["a"]);
         assert_eq!(start_all(&mut steps, START), [0]);
-        steps.on_outcome(START, 0, Err(ServerError::overloaded(None)), false, ClientStatus::default());
+        steps.on_outcome(START, 0, Err(ServerError::overloaded(None)), false);
         assert!(start_all(&mut steps, START).is_empty() && steps.has_waiting());
         assert_eq!(start_all(&mut steps, START + RETRY_AFTER), [0]);
-        steps.on_outcome(
-            START + DEFAULT_TIMEOUT,
-            0,
-            Err(ServerError::overloaded(None)),
-            false,
-            ClientStatus::default(),
-        );
+        steps.on_outcome(START + DEFAULT_TIMEOUT, 0, Err(ServerError::overloaded(None)), false);
         assert!(replies(&mut steps).starts_with("-TRYAGAIN "));
     }
 
     #[test]
-    fn write_without_a_majority_is_not_retried_once_its_client_has_given_up() {
+    fn write_that_the_router_has_given_up_on_is_not_retried() {
         let mut steps = Steps::new();
         steps.push_request(Request::Put(put(Key::new("a").unwrap(), "v")), Target::Reply(Format::Ok));
-        let mut client_status = ClientStatus::default();
-        client_status.on_hang_up();
-        for now in [START, START + MIN_STALL] {
-            assert_eq!(start_all(&mut steps, now), [0]);
-            steps.on_outcome(now, 0, Err(ServerError::NoMajority { needed: 2, got: 1 }), false, client_status);
-        }
+        start_all(&mut steps, START);
+        steps.on_outcome(START, 0, Err(ServerError::NoMajority { needed: 2, got: 1 }), false);
         assert!(replies(&mut steps).starts_with("-TRYAGAIN "));
     }
 
@@ -405,13 +387,7 @@ mod tests {
         let mut steps = Steps::new();
         steps.push_request(Request::Put(put(Key::new("a").unwrap(), "v")), Target::Reply(Format::Ok));
         start_all(&mut steps, START);
-        steps.on_outcome(
-            START,
-            0,
-            Err(ServerError::QuorumNotMet { needed: 2, got: 1 }),
-            false,
-            ClientStatus::default(),
-        );
+        steps.on_outcome(START, 0, Err(ServerError::QuorumNotMet { needed: 2, got: 1 }), false);
         assert!(replies(&mut steps).starts_with("-UNCERTAIN "));
     }
 
@@ -419,12 +395,12 @@ mod tests {
     fn large_value_out_of_turn_is_reread() {
         let mut steps = gets(&["a", "b", "c"]);
         start_all(&mut steps, START);
-        steps.on_outcome(START, 2, found(1), false, ClientStatus::default());
-        steps.on_outcome(START, 1, found(3_000_000), false, ClientStatus::default());
-        steps.on_outcome(START, 0, found(4_000_000), false, ClientStatus::default());
+        steps.on_outcome(START, 2, found(1), false);
+        steps.on_outcome(START, 1, found(3_000_000), false);
+        steps.on_outcome(START, 0, found(4_000_000), false);
         assert_eq!(replies(&mut steps), ":4000000\r\n");
         assert_eq!(start_all(&mut steps, START + RETRY_AFTER), [1]);
-        steps.on_outcome(START, 1, found(3_000_000), false, ClientStatus::default());
+        steps.on_outcome(START, 1, found(3_000_000), false);
         assert_eq!((replies(&mut steps).as_str(), steps.held_bytes), (":3000000\r\n:1\r\n", 0));
     }
 
@@ -441,13 +417,7 @@ mod tests {
         }
         assert_eq!(start_all(&mut steps, START).len(), MAX_HELD_BYTES / MIN_PREVIOUS_BYTES + 1);
         let previous = Some(Value::new(vec![0; 3_000_000]).unwrap());
-        steps.on_outcome(
-            START,
-            1,
-            Ok(Reply::Edit(EditResult { previous, ..EditResult::default() })),
-            false,
-            ClientStatus::default(),
-        );
+        steps.on_outcome(START, 1, Ok(Reply::Edit(EditResult { previous, ..EditResult::default() })), false);
         assert!(start_all(&mut steps, START).is_empty() && steps.charged_bytes() > 2_900_000);
     }
 
@@ -456,11 +426,11 @@ mod tests {
         let mut steps = gets(&["length"]);
         steps.push_request(Request::Get(Get::new(Key::new("a").unwrap())), Target::Reply(Format::Value));
         start_all(&mut steps, START);
-        steps.on_outcome(START, 0, found(100_000), true, ClientStatus::default());
+        steps.on_outcome(START, 0, found(100_000), true);
         assert_eq!(replies(&mut steps), ":100000\r\n", "the reply does not contain the value");
-        steps.on_outcome(START, 1, found(100_000), true, ClientStatus::default());
+        steps.on_outcome(START, 1, found(100_000), true);
         assert_eq!(start_all(&mut steps, START + DEFAULT_TIMEOUT), [1]);
-        steps.on_outcome(START + DEFAULT_TIMEOUT, 1, found(100_000), true, ClientStatus::default());
+        steps.on_outcome(START + DEFAULT_TIMEOUT, 1, found(100_000), true);
         assert!(replies(&mut steps).starts_with("-TRYAGAIN "));
     }
 }

@@ -15,7 +15,6 @@ use super::{Attempt, Context, Next, Session};
 use crate::fixtures::{grant, redis_commands, ring};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::auth::{Authenticator, TokenHash};
-use crate::net::client_status::ClientStatus;
 
 const START: Instant = Instant(0);
 
@@ -40,7 +39,6 @@ fn context(metrics: &WorkerMetrics) -> Context<'_> {
         metrics,
         is_throttled: false,
         access: None,
-        client_status: ClientStatus::default(),
     }
 }
 

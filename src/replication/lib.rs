@@ -12,6 +12,7 @@
 // Data, and the rules for it.
 pub mod ids;
 pub mod limits;
+pub mod pause;
 pub mod collections;
 pub mod causality;
 pub mod ring;

@@ -14,6 +14,7 @@ use sloop_replication::ids::{LoadId, RequestId, ScanId};
 use sloop_replication::io::store::AdmissionError;
 use sloop_replication::io::{Effects, Input, LoadMode, LoadSample, Scan, ScanPage, Unreadable};
 use sloop_replication::merkle::MerkleTree;
+use sloop_replication::pause::MIN_PAUSE;
 use sloop_replication::shard::Shard;
 use sloop_wire::message::{Outcome, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
@@ -28,6 +29,7 @@ pub const BUSY_TICK: Duration = Duration::from_millis(10);
 
 /// Interval between two ticks of an idle shard.
 pub const IDLE_TICK: Duration = Duration::from_millis(100);
+const _: () = assert!(2 * IDLE_TICK.as_millis() <= MIN_PAUSE.as_millis(), "idling must not count as a pause");
 
 /// Minimum interval between two reports of the same layout mismatch. Every request of a peer may trigger one.
 const MISMATCH_REPORT_INTERVAL: Duration = Duration::from_millis(100);

@@ -4,7 +4,8 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_runtime::net::client_status::{ClientStatus, MIN_STALL, has_hung_up, input_age, unread_bytes};
+use sloop_replication::pause::MIN_STALL;
+use sloop_runtime::net::client_status::{ClientStatus, has_hung_up, input_age, unread_bytes};
 use sloop_tls::Socket;
 use sloop_wire::message::{Request, ServerError};
 use tokio::io::ReadBuf;

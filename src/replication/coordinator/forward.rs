@@ -22,9 +22,6 @@ use crate::state::continuations::RequestRpc;
 use crate::state::verdict::Verdict;
 use crate::state::{MaybeWritten, ShardState};
 
-/// A timer that fires this late shows that this node was paused.
-const MIN_PAUSE: Duration = Duration::from_millis(250);
-
 /// A request that another node coordinates. Its next phase, if any, is to coordinate the request locally after all.
 #[derive(Debug)]
 pub(super) struct Forward {
@@ -210,8 +207,8 @@ impl Forward {
             return Progress::Pending;
         }
         self.ping_coordinator(cx.state);
-        if cx.now().since(self.wake_at) >= MIN_PAUSE {
-            // The coordinator may have been waiting for this very node.
+        if cx.state.pauses.paused_until >= Some(self.wake_at) {
+            // The coordinator may have been waiting for this very node while it was paused.
             self.set_timer(cx, self.network_time + self.hedge_delay());
             return Progress::Pending;
         }

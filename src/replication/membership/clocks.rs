@@ -19,7 +19,8 @@ use sloop_wire::timeouts::MAX_RTT;
 use sloop_wire::types::{Instant, NodeId, Now, WallTime};
 
 use super::Timestamps;
-use crate::ring::{ClusterClock, Liveness, MIN_CLOCK_STEP_MS, Uncertainty};
+use crate::pause::MIN_CLOCK_STEP_MS;
+use crate::ring::{ClusterClock, Liveness, Uncertainty};
 
 /// A packet is a sample of the round-trip time only if its sender had the echoed packet for at most this many
 /// milliseconds. Otherwise the network may have changed in between.

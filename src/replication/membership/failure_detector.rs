@@ -22,9 +22,6 @@ use super::tcp_fallback::TcpFallback;
 use super::timers::{Env, SwimTimer, Timer};
 use crate::ring::Liveness;
 
-/// A tick that is delayed by more than this counts as a stall of the event loop.
-pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(60);
-
 /// Maximum time by which a stall postpones a timeout. Longer stalls are logged.
 const MAX_POSTPONEMENT: Duration = Duration::from_secs(1);
 
@@ -84,11 +81,9 @@ impl FailureDetector {
         starts_fallback
     }
 
-    /// Updates the local health with the `delay` of a tick.
-    pub(super) fn on_tick(&mut self, delay: Duration, env: &mut Env) {
-        if delay > STALL_THRESHOLD {
-            self.local_health = (self.local_health + 1).min(MAX_LOCAL_HEALTH);
-        }
+    /// Updates the local health after a pause that has delayed a tick by `delay`.
+    pub(super) fn on_pause(&mut self, delay: Duration, env: &mut Env) {
+        self.local_health = (self.local_health + 1).min(MAX_LOCAL_HEALTH);
         if delay > MAX_POSTPONEMENT {
             env.report(MembershipEvent::EventLoopStalled { delay });
         }
@@ -96,11 +91,19 @@ impl FailureDetector {
 
     /// Fires a SWIM timer, or postpones it if this node's own stall or a long round trip could cause another node to
     /// be suspected.
-    pub(super) fn on_timer(&mut self, timer: SwimTimer, delay: Duration, round_trips: &RoundTrips, env: &mut Env) {
+    pub(super) fn on_timer(
+        &mut self,
+        timer: SwimTimer,
+        pause: Option<Duration>,
+        round_trips: &RoundTrips,
+        env: &mut Env,
+    ) {
         if swim::is_failure_timeout(&timer.event) {
-            if delay <= STALL_THRESHOLD {
+            if pause.is_none() {
                 self.local_health = self.local_health.saturating_sub(1);
-            } else if !timer.is_postponed {
+            } else if let Some(delay) = pause
+                && !timer.is_postponed
+            {
                 let postponed = SwimTimer { is_postponed: true, ..timer };
                 env.set_timer(PROBE_RTT + delay.min(MAX_POSTPONEMENT), Timer::Swim(postponed));
                 return;

@@ -252,14 +252,16 @@ impl Membership {
 
     fn on_tick(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let state = &mut self.state;
-        let delay = self.timers.overdue_by(now.instant);
+        let pause = self.timers.pause(now.instant);
         let due = self.timers.take_due(now.instant);
         let env = &mut Env { now, effects, timers: &mut self.timers };
-        state.detector.on_tick(delay, env);
+        if let Some(pause) = pause {
+            state.detector.on_pause(pause, env);
+        }
         for timer in due {
             match timer {
                 Timer::Swim(timer) => {
-                    state.detector.on_timer(timer, delay, &state.round_trips, env);
+                    state.detector.on_timer(timer, pause, &state.round_trips, env);
                     state.run_swim_actions(None, env);
                 }
                 Timer::Rejoin => {

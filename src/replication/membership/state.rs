@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sloop_wire::types::NodeId;
 
 use super::clocks::{Clocks, measure_rtt};
-use super::failure_detector::{FailureDetector, STALL_THRESHOLD};
+use super::failure_detector::FailureDetector;
 use super::io::{Cluster, ClusterState, MembershipEvent, Packet, Transport};
 use super::layout_change::LayoutTracker;
 use super::local_table::LocalTable;
@@ -101,7 +101,7 @@ impl MembershipState {
             self.persister.watermark.on_accepted();
         }
         // After a stall, it is unknown when the packet arrived. Its timestamps would make both nodes look distant.
-        let has_stalled = env.timers.overdue_by(env.now.instant) > STALL_THRESHOLD;
+        let has_stalled = env.timers.pause(env.now.instant).is_some();
         if !has_stalled && self.table.get(packet.sender).is_some_and(|record| !record.is_removed()) {
             self.clocks.receive(env.now, packet.sender, packet.timestamps);
             if let Some(rtt) = measure_rtt(env.now.wall, packet.timestamps) {

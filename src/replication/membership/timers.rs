@@ -7,6 +7,7 @@ use sloop_wire::types::{Instant, Now};
 
 use super::io::{Effect, MembershipEvent};
 use super::swim;
+use crate::pause::MAX_TIMER_DELAY;
 
 #[derive(Debug)]
 pub(super) enum Timer {
@@ -42,9 +43,9 @@ impl Timers {
         self.queue.first_key_value().map(|((deadline, _), _)| *deadline)
     }
 
-    /// Returns how long ago the first timer should have fired.
-    pub(super) fn overdue_by(&self, now: Instant) -> Duration {
-        self.next_deadline().map_or(Duration::ZERO, |deadline| now.since(deadline))
+    /// Returns the length of the pause that this thread is resuming from, if its first timer shows one.
+    pub(super) fn pause(&self, now: Instant) -> Option<Duration> {
+        Some(now.since(self.next_deadline()?)).filter(|delay| *delay > MAX_TIMER_DELAY)
     }
 
     /// Removes the timers that are due. Timers set by their handlers fire on a later tick, even if already due.

@@ -3,8 +3,7 @@
 use sloop_wire::message::{Expiry, ServerError};
 use sloop_wire::types::{Instant, Now, WallTime};
 
-/// Smaller changes of the wall clock against the monotonic clock are ignored, in milliseconds.
-pub const MIN_CLOCK_STEP_MS: u64 = 100;
+use crate::pause::suspended_ms;
 
 /// A TTL is rejected unless it is at least this many times as long as the uncertainty about the time.
 const MIN_TTL_PER_UNCERTAINTY: u64 = 20;
@@ -14,7 +13,7 @@ const MIN_TTL_PER_UNCERTAINTY: u64 = 20;
 pub struct ClusterClock {
     /// Cluster time minus the local monotonic clock, in milliseconds. If `None`, the node uses its own wall clock.
     pub offset_ms: Option<i64>,
-    /// The [`Now::wall_offset_ms`] for which the other fields were computed, to within [`MIN_CLOCK_STEP_MS`].
+    /// The [`Now::wall_offset_ms`] for which the other fields were computed, ignoring small steps.
     pub wall_offset_ms: Option<i64>,
     /// How wrong the time may be, in whole seconds and rounded down.
     pub uncertainty: Uncertainty,
@@ -69,8 +68,7 @@ impl ClusterClock {
     /// Returns for how long the monotonic clock may have stood still since this was computed. After a suspend, a shard
     /// can get a request before it gets a new view.
     fn lost_ms(self, now: Now) -> u64 {
-        let step_ms = self.wall_offset_ms.map_or(0, |before| now.wall_offset_ms().saturating_sub(before));
-        u64::try_from(step_ms).ok().filter(|step_ms| *step_ms > MIN_CLOCK_STEP_MS).unwrap_or(0)
+        self.wall_offset_ms.map_or(0, |before| suspended_ms(before, now))
     }
 }
 

@@ -9,7 +9,7 @@ mod view;
 #[cfg(test)]
 mod tests;
 
-pub use clock::{ClusterClock, MIN_CLOCK_STEP_MS, Uncertainty};
+pub use clock::{ClusterClock, Uncertainty};
 pub use layout::{ChangeStep, Layout, LayoutChange, LayoutNode, ReplicationConfig};
 pub use sloop_hedging::distance::{Distance, Proximity};
 pub use view::{Liveness, Member, View};

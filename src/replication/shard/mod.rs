@@ -58,6 +58,7 @@ use crate::io::arrival::Arrival;
 use crate::io::stats::Stats;
 use crate::io::store::{AdmissionError, LocalStore};
 use crate::io::tenant::Tenant;
+use crate::pause::Pauses;
 use crate::repair::hint_replay;
 use crate::shard::layout_change::LayoutChangeProgress;
 
@@ -232,9 +233,16 @@ impl Shard {
         self.state.cluster_time()
     }
 
-    /// Returns how far the send times of this shard's requests are ahead of the monotonic clock.
-    pub fn suspended_for(&self) -> Duration {
-        self.state.suspended_for
+    /// Records that the shard's thread is running, even if it has no input. Returns whether this ends a pause.
+    #[inline]
+    pub fn observe_time(&mut self, now: Now) -> bool {
+        self.state.pauses.observe(now)
+    }
+
+    /// Returns the pauses of the shard's thread.
+    #[inline]
+    pub fn pauses(&self) -> &Pauses {
+        &self.state.pauses
     }
 
     /// Returns when the shard next needs [`Input::Timers`], for example to hedge a request.

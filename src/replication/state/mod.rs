@@ -20,7 +20,6 @@ pub(crate) mod fences;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::{PeerCore, PeerTracker};
@@ -55,9 +54,10 @@ use crate::io::event::Event;
 use crate::io::stats::Stats;
 use crate::io::{Effect, Effects, Hint, Mutation};
 use crate::limits::MAX_PENDING_REQUESTS;
+use crate::pause::Pauses;
 use crate::peer::PeerResponse;
 use crate::quorum::Quorums;
-use crate::ring::{ChangeStep, Liveness, MIN_CLOCK_STEP_MS, View};
+use crate::ring::{ChangeStep, Liveness, View};
 use crate::staleness::divergent_keys::{DivergentKeys, DivergentLeaves};
 use crate::staleness::missing_partitions::MissingPartitions;
 use crate::staleness::sync_proofs::SyncProofs;
@@ -68,8 +68,7 @@ use crate::throttle::Throttle;
 pub(crate) struct ShardState {
     /// The time of the current input.
     pub(crate) now: Now,
-    /// The sum of the wall clock's steps forward, each of which may have been a suspend.
-    pub(crate) suspended_for: Duration,
+    pub(crate) pauses: Pauses,
     /// The effects of the current input, in order.
     pub(crate) effects: Effects,
     pub(crate) context_key: ContextKey,
@@ -149,7 +148,7 @@ impl ShardState {
         }
         ShardState {
             now,
-            suspended_for: Duration::ZERO,
+            pauses: Pauses::default(),
             effects: Effects::new(),
             context_key: config.context_key,
             core: config.core,
@@ -349,18 +348,14 @@ impl ShardState {
     /// Sets the time of the current input.
     #[inline]
     pub(crate) fn set_now(&mut self, now: Now) {
-        let step_ms = now.wall_offset_ms().saturating_sub(self.now.wall_offset_ms());
-        // The wall clock is 0 until the first input.
-        if step_ms > MIN_CLOCK_STEP_MS.cast_signed() && self.now.wall.0 > 0 {
-            self.suspended_for += Duration::from_millis(step_ms.unsigned_abs());
-        }
+        self.pauses.observe(now);
         self.now = now;
     }
 
     /// Returns the send time for a forwarded request. It includes suspends, because a peer takes a clock that has
     /// fallen behind for a delay in transit, and rejects the requests. A clock that jumps ahead does no harm.
     pub(crate) fn sent_at_ms(&self) -> u32 {
-        ((self.now.instant + self.suspended_for).0 / 1_000) as u32
+        ((self.now.instant + self.pauses.suspended_for).0 / 1_000) as u32
     }
 
     /// Checks versions from another node for dots that this shard has created and forgotten.

@@ -276,14 +276,14 @@ fn to_io_error(error: GlommioError<()>) -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+    use std::sync::atomic::{AtomicBool, Ordering};
     use std::task::Poll;
     use std::thread::JoinHandle;
 
-    use metrics::Counter;
     use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
+    use sloop_replication::pause::MIN_PAUSE;
 
     use super::*;
     use crate::metrics::heartbeat::Heartbeats;
@@ -363,16 +363,18 @@ mod tests {
     #[ignore = "needs io_uring"]
     fn watchdog_wakes_a_stalled_executor() {
         let hogs = CpuHogs::start();
-        let (heartbeats, stalls) = (Arc::new(Heartbeats::new(1)), Arc::<AtomicU64>::default());
+        let heartbeats = Arc::new(Heartbeats::new(1));
         let (exited, has_exited) = flume::bounded(1);
-        let (worker_heartbeats, worker_stalls) = (Arc::clone(&heartbeats), Arc::clone(&stalls));
+        let worker_heartbeats = Arc::clone(&heartbeats);
         let cpu = hogs.cpu;
         let work = async move |backend: Uring| {
             sched_setaffinity(None, &cpu).unwrap();
             let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
             worker_heartbeats.record_heartbeat(CORE);
-            worker_heartbeats.register_waker(CORE, waker, Counter::from_arc(Arc::clone(&worker_stalls)));
-            while worker_stalls.load(Ordering::Relaxed) == 0 {
+            worker_heartbeats.register_waker(CORE, waker);
+            let mut polled_at_ms = worker_heartbeats.uptime_ms();
+            while Duration::from_millis(worker_heartbeats.uptime_ms() - polled_at_ms) <= MIN_PAUSE {
+                polled_at_ms = worker_heartbeats.uptime_ms();
                 worker_heartbeats.record_heartbeat(CORE);
                 backend.poll_io(|| {}).await;
             }
@@ -385,7 +387,7 @@ mod tests {
             has_exited.recv_timeout(Duration::from_millis(20)).is_ok()
         });
         drop(hogs);
-        assert!(is_woken, "the executor was not woken, or never stalled: {stalls:?} stalls");
+        assert!(is_woken, "the executor was not woken, or never stalled");
         executor.join().unwrap();
     }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use metrics::Counter;
+use sloop_replication::pause::{MIN_PAUSE, MIN_STALL};
 use sloop_replication::shard::VotingStatus;
 use sloop_wire::types::{CoreId, NodeId};
 use tokio::sync::watch;
@@ -17,14 +17,8 @@ use tokio::sync::watch;
 /// A worker without a heartbeat for this long fails the liveness check. This is twenty ticks of an idle worker.
 pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A worker without a heartbeat for this long has stalled. This is two ticks of an idle worker.
-const STALL_THRESHOLD_MS: u64 = 200;
-
 /// A disk operation that has been in flight for this long means that the disk hangs.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// If the watchdog has not run for this long, the whole process or virtual machine was paused.
-const PAUSE_THRESHOLD_MS: u64 = 2_000;
 
 /// Interval between two calls of [`Heartbeats::wake_stalled`].
 pub const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
@@ -95,7 +89,6 @@ struct Heartbeat {
 #[derive(Debug)]
 struct Watchdog {
     waker: Waker,
-    stalls: Counter,
     /// When the worker was last woken, in milliseconds since `started`.
     woken_at_ms: AtomicU64,
 }
@@ -136,15 +129,14 @@ impl Heartbeats {
         }
     }
 
-    /// Records a heartbeat, and counts a stall if the previous one was too long ago. The watchdog cannot count stalls,
-    /// because a pause of the whole process or virtual machine stops it too.
+    /// Records a heartbeat.
     pub fn record_heartbeat(&self, core: CoreId) {
-        self.beat_at(core, self.uptime_ms());
+        self.heartbeats[core.index()].last_beat_ms.store(self.uptime_ms(), Ordering::Relaxed);
     }
 
     /// Registers a worker with the watchdog. The waker may belong to any task of its executor.
-    pub fn register_waker(&self, core: CoreId, waker: Waker, stalls: Counter) {
-        let watchdog = Watchdog { waker, stalls, woken_at_ms: AtomicU64::new(0) };
+    pub fn register_waker(&self, core: CoreId, waker: Waker) {
+        let watchdog = Watchdog { waker, woken_at_ms: AtomicU64::new(0) };
         self.heartbeats[core.index()].watchdog.get_or_init(|| watchdog);
     }
 
@@ -281,19 +273,9 @@ impl Heartbeats {
         (elapsed >= DISK_STALL_TIMEOUT).then_some(elapsed)
     }
 
-    /// Returns whether the process has just resumed, and the watchdog has not run since.
+    /// Returns whether the process has just resumed from a stall, and the watchdog has not run since.
     fn was_paused(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.watched_at_ms.load(Ordering::Acquire)) > PAUSE_THRESHOLD_MS
-    }
-
-    fn beat_at(&self, core: CoreId, now_ms: u64) {
-        let heartbeat = &self.heartbeats[core.index()];
-        let previous_ms = heartbeat.last_beat_ms.swap(now_ms, Ordering::Relaxed);
-        if now_ms.saturating_sub(previous_ms) > STALL_THRESHOLD_MS
-            && let Some(watchdog) = heartbeat.watchdog.get()
-        {
-            watchdog.stalls.increment(1);
-        }
+        Duration::from_millis(now_ms.saturating_sub(self.watched_at_ms.load(Ordering::Acquire))) >= MIN_STALL
     }
 
     fn check_liveness_at(&self, now_ms: u64) -> Result<(), Unresponsive> {
@@ -317,7 +299,7 @@ impl Heartbeats {
             let stalled_ms = now_ms.saturating_sub(last_beat_ms);
             let stalled_ms_at_last_wake = watchdog.woken_at_ms.load(Ordering::Relaxed).saturating_sub(last_beat_ms);
             // Back off exponentially: glommio counts wake-ups until the worker handles them, and panics at 32,767.
-            if stalled_ms <= STALL_THRESHOLD_MS || stalled_ms < 2 * stalled_ms_at_last_wake {
+            if Duration::from_millis(stalled_ms) <= MIN_PAUSE || stalled_ms < 2 * stalled_ms_at_last_wake {
                 continue;
             }
             watchdog.woken_at_ms.store(now_ms, Ordering::Relaxed);
@@ -348,31 +330,24 @@ mod tests {
     }
 
     #[test]
-    fn stall_is_counted_once_and_woken_with_backoff() {
+    fn stalled_worker_is_woken_with_backoff() {
         let heartbeats = Heartbeats::new(2);
-        let (waker, stalls) = (Arc::<CountingWaker>::default(), Arc::<AtomicU64>::default());
-        let record_heartbeat = |now_ms| heartbeats.beat_at(CoreId(1), now_ms);
-        let counts = || (stalls.load(Ordering::Relaxed), waker.0.load(Ordering::Relaxed));
+        let waker = Arc::<CountingWaker>::default();
+        let wake_ups = || waker.0.load(Ordering::Relaxed);
 
-        record_heartbeat(1_000);
-        heartbeats.register_waker(CoreId(1), Arc::clone(&waker).into(), Counter::from_arc(Arc::clone(&stalls)));
+        heartbeats.heartbeats[1].last_beat_ms.store(1_000, Ordering::Relaxed);
+        heartbeats.register_waker(CoreId(1), Arc::clone(&waker).into());
         heartbeats.wake_stalled_at(1_200);
-        assert_eq!(counts(), (0, 0));
+        assert_eq!(wake_ups(), 0);
         for now_ms in 1_201..2_000 {
             heartbeats.wake_stalled_at(now_ms);
         }
-        assert_eq!(counts(), (0, 3), "after 201, 402 and 804 ms");
+        assert_eq!(wake_ups(), 3, "after 201, 402 and 804 ms");
         let an_hour = 3_600_000;
         for now_ms in (2_000..an_hour).step_by(100) {
             heartbeats.wake_stalled_at(now_ms);
         }
-        assert!(counts().1 < 20, "{:?}", counts());
-
-        record_heartbeat(an_hour);
-        record_heartbeat(an_hour + 200);
-        assert_eq!(counts().0, 1);
-        record_heartbeat(an_hour + 500);
-        assert_eq!(counts().0, 2, "the watchdog was paused too");
+        assert!(wake_ups() < 20, "{}", wake_ups());
     }
 
     #[test]

@@ -11,11 +11,8 @@ use nix::sys::socket::getsockopt;
 use nix::{getsockopt_impl, libc, sockopt_impl};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{ioctl_fionread, retry_on_intr};
+use sloop_replication::pause::MIN_STALL;
 use sloop_wire::message::{Request, ServerError};
-
-/// A thread that has not run for this long has stalled, and so has a write that has taken this long. An idle worker
-/// runs every 100 ms, and a failover takes a third of a second.
-pub const MIN_STALL: Duration = Duration::from_secs(1);
 
 /// With this many unread bytes, a socket's receive window may have been full. Linux starts with twice as much.
 const FULL_WINDOW_BYTES: usize = 32 * 1_024;

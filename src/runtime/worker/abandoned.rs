@@ -2,11 +2,11 @@
 
 use sloop_replication::ids::RequestId;
 use sloop_replication::io::Input;
+use sloop_replication::pause::MIN_STALL;
 
 use super::Worker;
 use super::in_flight::{InFlight, Origin, Withdrawable};
 use super::mailbox::WorkerMessage;
-use crate::net::client_status::MIN_STALL;
 use crate::net::inbound::Connection;
 
 /// With more requests in flight than this, checking them on every tick would slow down a busy worker.

@@ -127,9 +127,9 @@ pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poll
     };
     this.heartbeats.record_heartbeat(this.id);
     let mut tasks = Tasks::new(Arc::clone(&setup.inbox.notifier));
-    let (id, heartbeats, stalls) = (this.id, Arc::clone(&this.heartbeats), this.worker().metrics().stalls.clone());
+    let (id, heartbeats) = (this.id, Arc::clone(&this.heartbeats));
     // The watchdog gets a task of its own, so that the event loop notices each wake-up and has the executor handle it.
-    tasks.spawn::<B>(async move { heartbeats.register_waker(id, current_waker().await, stalls) });
+    tasks.spawn::<B>(async move { heartbeats.register_waker(id, current_waker().await) });
     let writer = WalWriter::new(this.backend.clone(), &setup.wal_dir);
     tasks.spawn::<B>(this.clone().run_wal_writer(writer, setup.disk_delay));
     tasks.spawn::<B>(this.clone().run_segment_allocator(setup.wal_dir, setup.last_segment));

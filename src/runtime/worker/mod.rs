@@ -18,6 +18,7 @@ use sloop_replication::io::event::Event;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Effect, Effects, Input};
 use sloop_replication::limits::SATURATION_THRESHOLD;
+use sloop_replication::pause::MIN_STALL;
 use sloop_store::{Engine, Fetch, MAX_PREFETCH, ShardDriver};
 use sloop_wire::message::{NodeInfo, Refusal, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};
@@ -42,7 +43,6 @@ use crate::metrics::hotspots::{HotKeys, Hotspots};
 use crate::metrics::status::{NodeStatus, StatusPublisher};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::batch::Batch;
-use crate::net::client_status::MIN_STALL;
 use crate::net::dial::DialRequest;
 use crate::net::inbound::Connection;
 use crate::net::link::OutboundRequest;
@@ -107,8 +107,6 @@ pub struct Worker {
     segment_signal: Rc<Signal>,
     /// The time, cached per iteration. Reading the clocks for each request would cost as much as looking up its key.
     now: Now,
-    /// When this thread last resumed after a stall.
-    resumed_at: Option<Instant>,
     effects: Effects,
     requests: InFlightRequests,
     admission: TenantQuotas,
@@ -146,7 +144,6 @@ impl Worker {
             LinkPool::new(parts.id, parts.dial_requests.clone(), parts.max_peer_request_bytes, entropy::random_u64());
         let mut worker = Worker {
             now: parts.clock.now(),
-            resumed_at: None,
             admission: TenantQuotas::new(parts.max_request_bytes),
             response_memory: FairShare::new(parts.max_response_bytes),
             resident_memory: ResidentMemory::new(parts.resident_bytes),
@@ -183,11 +180,11 @@ impl Worker {
         self.request_log.threshold = tunables.slow_request_threshold;
     }
 
-    /// Refreshes the cached time.
+    /// Refreshes the cached time, and notices a pause.
     pub fn refresh_clock(&mut self) {
-        let previous = std::mem::replace(&mut self.now, self.parts.clock.now());
-        if self.now.instant.since(previous.instant) >= MIN_STALL {
-            self.resumed_at = Some(self.now.instant);
+        self.now = self.parts.clock.now();
+        if self.parts.driver.shard.observe_time(self.now) {
+            self.parts.metrics.stalls.increment(1);
         }
     }
 
@@ -303,7 +300,7 @@ impl Worker {
         self.expire_forwarded();
         self.expire_pages();
         let shard = &self.parts.driver.shard;
-        self.links.suspended_for = shard.suspended_for();
+        self.links.suspended_for = shard.pauses().suspended_for;
         self.links.on_tick(self.now.instant, |peer| shard.health_of(peer));
         self.shrink_idle_wal();
         self.start_flush();

@@ -70,7 +70,7 @@ pub struct LinkPool {
     replaced: Vec<(Instant, Rc<Link>)>,
     checked_at: Instant,
     probe_interval: Duration,
-    /// See [`sloop_replication::shard::Shard::suspended_for`].
+    /// See [`sloop_replication::pause::Pauses::suspended_for`].
     pub suspended_for: Duration,
     stall_timeout: Duration,
     metrics_by_name: BTreeMap<Arc<str>, Rc<PeerMetrics>>,

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use sloop_replication::codec::auth::SecretId;
 use sloop_replication::io::Input;
+use sloop_replication::pause::MIN_STALL;
 use sloop_wire::types::Instant;
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use tokio::sync::watch;
@@ -26,7 +27,6 @@ use tokio::sync::watch;
 use self::intake::{CONTENDED_READ_QUOTA, Intake, READ_BYTES, READ_QUOTA, ReadQuota};
 use super::Worker;
 use crate::net::auth::Authenticator;
-use crate::net::client_status::MIN_STALL;
 use crate::net::dial::Dialed;
 use crate::net::inbound::{Accepted, Caller, Connection};
 use crate::net::lane::Lane;
@@ -266,8 +266,9 @@ impl Connections {
             // The cached time may be from before a stall.
             worker.refresh_clock();
         }
-        if self.resumed_at != worker.resumed_at {
-            self.resumed_at = worker.resumed_at;
+        let stalled_until = worker.parts.driver.shard.pauses().stalled_until;
+        if self.resumed_at != stalled_until {
+            self.resumed_at = stalled_until;
             for connection in self.open.values() {
                 connection.on_stall(Duration::ZERO);
             }

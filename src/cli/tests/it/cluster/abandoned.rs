@@ -6,7 +6,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use bytes::BytesMut;
 use rustix::net::sockopt::set_socket_send_buffer_size;
 use rustix::process::Signal;
-use sloop_runtime::net::client_status::MIN_STALL;
+use sloop_replication::pause::MIN_STALL;
 use sloop_wire::message::{ClientRequest, Put, Request, RequestOptions, WriteMode};
 use sloop_wire::types::{Key, Value};
 
@@ -102,6 +102,7 @@ fn writes_abandoned_during_a_pause_are_not_started() {
         expired.read_exact(&mut byte).unwrap();
         response.extend(byte);
     }
+    assert!(node.metric("sloop_core_stalls_total") >= 1.0);
     client.check(&[("KEYS *", "[awaited]"), ("SET k v", "OK")]);
     assert_eq!(node.get("/kv/ordinary").status, 404);
 }

@@ -1,0 +1,91 @@
+//! Pauses of a thread, and suspends of its machine.
+//!
+//! A thread that has not run must not blame its peers for the time that has passed, and must expect that its clients
+//! have given up. A worker and its shard share one [`Pauses`]. The control thread has no regular tick, so it goes by
+//! how late its timers are.
+
+use std::time::Duration;
+
+use sloop_wire::types::{Instant, Now};
+
+/// The control thread has paused if a timer is more than this late.
+pub(crate) const MAX_TIMER_DELAY: Duration = Duration::from_millis(60);
+
+/// A worker has paused if it has not run for longer than this, which is two ticks of an idle one.
+pub const MIN_PAUSE: Duration = Duration::from_millis(200);
+
+/// A pause that lasts this long is a stall, through which clients may not have waited. So is a write that takes this
+/// long. A failover takes a third of a second.
+pub const MIN_STALL: Duration = Duration::from_secs(1);
+
+/// Smaller changes of the wall clock against the monotonic clock are ignored, in milliseconds.
+pub(crate) const MIN_CLOCK_STEP_MS: u64 = 100;
+
+/// What a worker knows about the times when it has not run.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Pauses {
+    last_ran: Option<Now>,
+    /// When the last pause ended.
+    pub paused_until: Option<Instant>,
+    /// When the last pause of at least [`MIN_STALL`] ended.
+    pub stalled_until: Option<Instant>,
+    /// The total time for which the monotonic clock may have stood still.
+    pub suspended_for: Duration,
+}
+
+impl Pauses {
+    /// Records that the worker is running. Returns whether this ends a pause.
+    #[inline]
+    pub(crate) fn observe(&mut self, now: Now) -> bool {
+        let previous = self.last_ran.replace(now).unwrap_or(now);
+        if previous == now {
+            return false;
+        }
+        self.suspended_for += Duration::from_millis(suspended_ms(previous.wall_offset_ms(), now));
+        let gap = now.instant.since(previous.instant);
+        if gap > MIN_PAUSE {
+            self.paused_until = Some(now.instant);
+        }
+        if gap >= MIN_STALL {
+            self.stalled_until = Some(now.instant);
+        }
+        gap > MIN_PAUSE
+    }
+}
+
+/// Returns for how long the machine may have been suspended since [`Now::wall_offset_ms`] had this value. A suspend
+/// stops the monotonic clock, so it looks just like a step forward of the wall clock.
+#[inline]
+pub(crate) fn suspended_ms(wall_offset_ms: i64, now: Now) -> u64 {
+    let step_ms = now.wall_offset_ms().saturating_sub(wall_offset_ms).max(0).unsigned_abs();
+    if step_ms > MIN_CLOCK_STEP_MS { step_ms } else { 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_wire::types::WallTime;
+
+    use super::*;
+
+    fn at(ms: u64, wall_ms: u64) -> Now {
+        Now { instant: Instant(ms * 1_000), wall: WallTime(wall_ms) }
+    }
+
+    #[test]
+    fn short_pause_does_not_hide_a_stall() {
+        let mut pauses = Pauses::default();
+        let ends_pause = [5_000, 5_200, 6_200, 6_200, 6_500].map(|ms| pauses.observe(at(ms, ms)));
+        assert_eq!(ends_pause, [false, false, true, false, true]);
+        assert_eq!((pauses.stalled_until, pauses.paused_until), (Some(Instant(6_200_000)), Some(Instant(6_500_000))));
+        assert_eq!(pauses.suspended_for, Duration::ZERO);
+    }
+
+    #[test]
+    fn only_large_steps_forward_count_as_suspends() {
+        let mut pauses = Pauses::default();
+        for wall_ms in [9_000, 9_100, 12_100, 1_000, 1_500] {
+            assert!(!pauses.observe(at(0, wall_ms)));
+        }
+        assert_eq!(pauses.suspended_for, Duration::from_millis(3_500));
+    }
+}

@@ -20,8 +20,8 @@ pub const DEDUP_WINDOW: Duration = Duration::from_secs(600);
 /// The limit also applies to loads in flight, which count until they complete, even if their request has timed out.
 pub const MAX_PENDING_REQUESTS: usize = 65_536;
 
-/// Maximum total size of the writes that wait on one shard for their key to be read or for a Paxos round, so that a
-/// hung disk cannot exhaust memory. This is enough for three writes of the maximum size.
+/// Maximum total size of the writes that wait on one shard for their key to be read, and of those that wait for a
+/// Paxos round, so that a hung disk cannot exhaust memory. This is enough for three writes of the maximum size.
 pub const MAX_PENDING_WRITE_BYTES: usize = 32 * 1024 * 1024;
 
 /// Maximum number of large merges on one shard that may wait longer than `PEER_REQUEST_TIMEOUT` for their key to be

@@ -4,6 +4,7 @@
 //! its request.
 
 use sloop_wire::message::{Refusal, Request};
+use sloop_wire::types::Key;
 
 use crate::limits::{MAX_PENDING_WRITE_BYTES, MAX_SCANS_IN_FLIGHT};
 use crate::peer::PeerRequest;
@@ -16,7 +17,13 @@ pub(crate) fn check_request(state: &ShardState, request: &Request) -> Result<(),
     if is_listing && state.listings >= MAX_SCANS_IN_FLIGHT {
         return Err(Refusal::Listings);
     }
-    check(state, request.value_bytes(), is_listing)
+    // Linearizable writes that wait for a majority must leave room for ordinary ones, which need none.
+    let is_linearizable = request.key().is_some_and(Key::is_linearizable);
+    let pending_bytes = if is_linearizable { state.pending_proposal_bytes } else { state.pending_write_bytes };
+    if request.value_bytes() > MAX_PENDING_WRITE_BYTES.saturating_sub(pending_bytes) {
+        return Err(Refusal::Pending);
+    }
+    check(state, is_listing)
 }
 
 /// Checks that there is room for a peer's request.
@@ -24,14 +31,13 @@ pub(crate) fn check_request(state: &ShardState, request: &Request) -> Result<(),
 pub(crate) fn check_peer_request(state: &ShardState, request: &PeerRequest) -> Result<(), Refusal> {
     match request {
         PeerRequest::Forward(request) => check_request(state, request),
-        _ => check(state, 0, matches!(request, PeerRequest::List(_) | PeerRequest::Pull(_))),
+        _ => check(state, matches!(request, PeerRequest::List(_) | PeerRequest::Pull(_))),
     }
 }
 
 #[inline]
-fn check(state: &ShardState, value_bytes: usize, needs_scan: bool) -> Result<(), Refusal> {
-    let value_fits = value_bytes == 0 || state.pending_write_bytes + value_bytes <= MAX_PENDING_WRITE_BYTES;
-    if !state.has_capacity() || !value_fits {
+fn check(state: &ShardState, needs_scan: bool) -> Result<(), Refusal> {
+    if !state.has_capacity() {
         return Err(Refusal::Pending);
     }
     if needs_scan && state.store_reads.scans_in_flight() >= MAX_SCANS_IN_FLIGHT {

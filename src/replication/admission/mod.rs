@@ -91,7 +91,8 @@ struct FlowId {
 enum Kind {
     Read,
     Write,
-    /// A put that waits for its key. Its latency says nothing about the load, so only memory limits these.
+    /// A request that waits for its key or for a majority. Its latency says nothing about the load, so only memory
+    /// limits these.
     Waiter,
 }
 
@@ -285,9 +286,22 @@ impl Admission {
         self.free_slot(now, id, matches!(outcome, Ok(_) | Err(ServerError::PreconditionFailed { .. })));
     }
 
+    /// Makes a request that waits for a majority a waiter, which frees its slot. It keeps the slot if the waiters have
+    /// no memory left.
+    pub(crate) fn park(&mut self, now: Instant, id: RequestId, value_bytes: usize) {
+        let Some(started) = self.in_flight.get(&id).filter(|started| started.flow.kind != Kind::Waiter) else { return };
+        let flow = FlowId { kind: Kind::Waiter, ..started.flow };
+        let class =
+            Class { flow, target: TARGET_LATENCY, min_window: self.min_window, bytes: REQUEST_BYTES + value_bytes };
+        if self.admits(&class) {
+            self.free_slot(now, id, false);
+            self.on_started(now, id, &class);
+        }
+    }
+
     /// Frees the slot of a request, if it has one. It counts as throughput if it `has_succeeded`.
     #[inline]
-    pub(crate) fn free_slot(&mut self, now: Instant, id: RequestId, has_succeeded: bool) {
+    fn free_slot(&mut self, now: Instant, id: RequestId, has_succeeded: bool) {
         let Some(Started { flow: flow_id, at, bytes }) = self.in_flight.remove(&id) else { return };
         let flow = self.flows.get_or_default(flow_id);
         flow.in_flight -= 1;

@@ -41,8 +41,9 @@ pub(crate) struct Router {
     requests: RequestTable<Pending>,
     /// The requests whose next proposer has to be chosen.
     pub(super) unrouted: VecDeque<Requester>,
-    /// The requests that wait for a majority to return, and must not keep others from being admitted meanwhile.
-    pub(crate) parked: Vec<RequestId>,
+    /// The requests that wait for a majority to return, with the sizes of their values. They must not keep others from
+    /// being admitted meanwhile.
+    pub(crate) parked: Vec<(RequestId, usize)>,
     /// Each timer belongs to one attempt of a request.
     timers: Timers<(Requester, u32)>,
     writers: Writers,
@@ -147,7 +148,7 @@ impl Router {
         };
         self.requests.insert(reply_to, pending);
         self.unrouted.push_back(reply_to.requester);
-        state.pending_write_bytes += bytes;
+        state.pending_proposal_bytes += bytes;
         state.coordinated_requests += 1;
     }
 
@@ -197,12 +198,12 @@ impl Router {
             }
         }
         let is_cut_off = pending.is_cut_off(state);
-        let is_patient = !reply_to.arrival.can_fail_over
+        let must_wait = !reply_to.arrival.can_fail_over
             && !pending.may_have_written
             && reply_to.arrival.first_sent.age(now) < DEFAULT_TIMEOUT;
-        if requester.is_origin() && pending.start_over(state, !is_cut_off || is_patient) {
+        if requester.is_origin() && pending.start_over(state, !is_cut_off || must_wait) {
             if is_cut_off && let Requester::Client(id) = requester {
-                self.parked.push(id);
+                self.parked.push((id, pending.request.value_bytes()));
             }
             self.timers.set(now, now + ROUTE_RETRY_DELAY, (requester, pending.attempt));
         } else {
@@ -301,7 +302,7 @@ impl Router {
             return self.reroute(requester);
         }
         let Some((_, pending)) = self.requests.remove(requester) else { return };
-        state.pending_write_bytes -= pending.request.value_bytes();
+        state.pending_proposal_bytes -= pending.request.value_bytes();
         state.coordinated_requests -= 1;
         if let Some(writer) = pending.writer {
             self.writers.release(&pending.key, writer);
@@ -459,7 +460,7 @@ impl Pending {
         self.error = error.or(self.error.take());
     }
 
-    /// Returns whether no majority of the replicas is reachable, even after a moment.
+    /// Returns whether no majority of the replicas is reachable, [`BYPASS_DELAY`] after the request arrived.
     fn is_cut_off(&self, state: &ShardState) -> bool {
         let has_link = |node| state.verdict(self.partition, node) < Verdict::Unreachable;
         state.now.instant.since(self.arrived_at) >= BYPASS_DELAY && !state.is_majority_where(self.partition, has_link)

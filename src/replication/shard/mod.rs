@@ -130,8 +130,8 @@ impl Shard {
             }
             if self.paxos.has_work(&self.state) {
                 self.paxos.run(&mut self.state, store);
-                for id in self.paxos.router.parked.drain(..) {
-                    self.admission.free_slot(now.instant, id, false);
+                for (id, value_bytes) in self.paxos.router.parked.drain(..) {
+                    self.admission.park(now.instant, id, value_bytes);
                 }
             }
             self.coordinator.finish_gets(&mut self.state);

@@ -115,8 +115,10 @@ pub(crate) struct ShardState {
     pub(crate) pending_responses: RequestTable<PendingResponse>,
     /// Number of requests in the tables of the coordinator and of Paxos.
     pub(crate) coordinated_requests: usize,
-    /// Total size of those that are linearizable writes, or writes whose version has not been created yet.
+    /// Total size of the ordinary writes among them whose version has not been created yet.
     pub(crate) pending_write_bytes: usize,
+    /// Total size of the linearizable writes among them.
+    pub(crate) pending_proposal_bytes: usize,
     /// Number of those that are listings. Each may hold a page from several replicas.
     pub(crate) listings: usize,
     /// Forwarded writes that another coordinator may have applied.
@@ -184,6 +186,7 @@ impl ShardState {
             pending_responses: RequestTable::new(seed),
             coordinated_requests: 0,
             pending_write_bytes: 0,
+            pending_proposal_bytes: 0,
             listings: 0,
             maybe_written: BTreeMap::new(),
             finished_gets: Vec::new(),
@@ -202,6 +205,7 @@ impl ShardState {
             + reads
             + self.fences.hidden_count()
             + self.pending_write_bytes
+            + self.pending_proposal_bytes
     }
 
     /// Returns the cluster time, on which all nodes agree to within about a second. Timestamps and TTLs use it.

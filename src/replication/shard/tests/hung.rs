@@ -54,7 +54,6 @@ fn hung_store_limits_pending_write_bytes() {
     let value = "x".repeat(MAX_PENDING_WRITE_BYTES * 2 / 7);
     let admitted = ["a", "b", "c"].map(|name| harness.request(put(name, &value)));
     assert!(is_overloaded(harness.call(put("one more", &value))));
-    assert!(is_overloaded(harness.call(put("=linearizable", &value))), "both kinds of keys share the limit");
     let small = harness.request(put("small", "x"));
 
     harness.finish_loads();

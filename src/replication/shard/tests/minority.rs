@@ -4,9 +4,11 @@ use sloop_wire::timeouts::BYPASS_DELAY;
 
 use super::*;
 use crate::admission::MIN_WINDOW;
-use crate::limits::ROUTE_RETRY_DELAY;
+use crate::limits::{MAX_PENDING_WRITE_BYTES, ROUTE_RETRY_DELAY};
 use crate::peer::RpcError;
 use crate::ring::{LayoutNode, ReplicationConfig};
+
+const QUEUE_BYTES: usize = 1024 * 1024;
 
 fn disconnected_shard() -> Shard {
     let views = ["node-a", "node-b", "node-c"].map(|name| View::standalone(name, ShardMap { count: 1, salt: 0 }, 16));
@@ -16,7 +18,59 @@ fn disconnected_shard() -> Shard {
     members.sort_by_key(|member| member.node);
     let layout = Arc::new(views[0].layout.next(nodes, ReplicationConfig { n: 3, r: 2, w: 2 }));
     let view = View { layout, members, epoch: 1, ..views[0].clone() };
-    Shard::new(Instant(0), ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view))
+    let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
+    Shard::new(Instant(0), ShardConfig { max_queued_bytes: QUEUE_BYTES, ..config })
+}
+
+/// Handles the inputs, last first, fails all RPCs, and returns the replies.
+fn run(shard: &mut Shard, now: Now, mut inputs: Vec<Input>) -> Vec<(RequestId, Outcome)> {
+    let mut replies = Vec::new();
+    while let Some(input) = inputs.pop() {
+        let mut effects = Effects::new();
+        shard.handle(now, input, &mut Uncached::default(), &mut effects);
+        for effect in effects {
+            match effect {
+                Effect::PeerRequest { id, .. } => {
+                    inputs.push(Input::PeerResponse { request: id, response: Err(RpcError::NotConnected) });
+                }
+                Effect::Reply { id, outcome } => replies.push((id, outcome)),
+                _ => {}
+            }
+        }
+    }
+    replies
+}
+
+fn patient_put(id: u64, now: Now, key: &str, bytes: usize) -> Input {
+    let arrival = Arrival { can_fail_over: false, ..Arrival::fresh(now.instant, 2 * DEFAULT_TIMEOUT) };
+    Input::Request { id: RequestId(id), tenant: Tenant::SOLE, request: put(key, &"v".repeat(bytes)), arrival }
+}
+
+#[test]
+fn writes_that_wait_for_a_majority_leave_room_for_ordinary_ones() {
+    let mut shard = disconnected_shard();
+    let now = Now { instant: Instant(0), wall: WallTime(1) };
+    let bytes = MAX_PENDING_WRITE_BYTES * 2 / 7;
+    let mut is_overloaded = |id, key| {
+        let replies = run(&mut shard, now, vec![patient_put(id, now, key, bytes)]);
+        matches!(replies[..], [(_, Err(ServerError::Overloaded { .. }))])
+    };
+    assert_eq!([1, 2, 3, 4].map(|id| is_overloaded(id, "=a")), [false, false, false, true]);
+    assert!(!is_overloaded(5, "a"));
+}
+
+#[test]
+fn memory_limits_the_writes_that_wait_for_a_majority() {
+    const BYTES: usize = 30_000;
+    let mut shard = disconnected_shard();
+    let mut now = Now { instant: Instant(0), wall: WallTime(1) };
+    for step in 0..200 {
+        let puts = (0..8).map(|i| patient_put(8 * step + i, now, "=a", BYTES));
+        run(&mut shard, now, puts.chain([Input::Timers, Input::Tick]).collect());
+        now.instant = now.instant + ROUTE_RETRY_DELAY;
+    }
+    let max_bytes = QUEUE_BYTES + 2 * MIN_WINDOW as usize * BYTES;
+    assert!(shard.state.pending_proposal_bytes <= max_bytes, "{} bytes", shard.state.pending_proposal_bytes);
 }
 
 #[test]
@@ -35,21 +89,9 @@ fn client_that_cannot_fail_over_waits_for_a_majority_without_delaying_others() {
             inputs.push(write(MIN_WINDOW, impatient_at, true));
         }
         inputs.extend([Input::Timers, Input::Tick]);
-        while let Some(input) = inputs.pop() {
-            let mut effects = Effects::new();
-            shard.handle(now, input, &mut Uncached::default(), &mut effects);
-            for effect in effects {
-                match effect {
-                    Effect::PeerRequest { id, .. } => {
-                        inputs.push(Input::PeerResponse { request: id, response: Err(RpcError::NotConnected) });
-                    }
-                    Effect::Reply { id, outcome } => {
-                        assert!(matches!(outcome, Err(ServerError::NoMajority { .. })), "{outcome:?}");
-                        failed_after.insert(id.0, now.instant.since(Instant(0)));
-                    }
-                    _ => {}
-                }
-            }
+        for (id, outcome) in run(&mut shard, now, std::mem::take(&mut inputs)) {
+            assert!(matches!(outcome, Err(ServerError::NoMajority { .. })), "{outcome:?}");
+            failed_after.insert(id.0, now.instant.since(Instant(0)));
         }
         now.instant = now.instant + ROUTE_RETRY_DELAY;
     }

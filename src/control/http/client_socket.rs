@@ -59,7 +59,7 @@ impl ClientSocket {
     /// Checks whether a write may still start, like [`ClientStatus::check`].
     pub(super) fn check(&self, write: &Request) -> Result<(), ServerError> {
         let shared = &mut *self.lock();
-        shared.client_status.check(shared.socket.tcp(), write)
+        shared.client_status.check(shared.socket.tcp(), write, Duration::ZERO)
     }
 
     /// Waits for `delay`, and then until the client has hung up. Must run in the connection's task, since a socket

@@ -118,19 +118,19 @@ impl ClientStatus {
         self.backlog.map_or(Duration::ZERO, |backlog| backlog.waited)
     }
 
-    /// Checks whether a write may still start.
+    /// Checks whether a write may still start. `age` is the time for which this node has been retrying it.
     ///
     /// # Errors
     /// [`ServerError::TooLate`] if the client has given up, or the write's deadline has passed during a stall.
     #[inline]
-    pub fn check(&mut self, socket: impl AsFd, write: &Request) -> Result<(), ServerError> {
+    pub fn check(&mut self, socket: impl AsFd, write: &Request, age: Duration) -> Result<(), ServerError> {
         // The hang-up follows the last byte of a large write, so the caller cannot have seen it yet.
         if self.backlog.is_some_and(|backlog| !backlog.has_responded) && has_hung_up(socket) {
             self.on_hang_up();
         }
         let waited = self.waited();
-        if self.presence == Presence::GaveUp {
-            let waited_ms = u32::try_from(waited.max(MIN_STALL).as_millis()).unwrap_or(u32::MAX);
+        if self.has_given_up(age) {
+            let waited_ms = u32::try_from(waited.max(age).max(MIN_STALL).as_millis()).unwrap_or(u32::MAX);
             return Err(ServerError::TooLate { waited_ms });
         }
         write.time_left(waited).map(|_| ())
@@ -156,10 +156,19 @@ pub fn input_age(socket: impl AsFd) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::types::CoreId;
+    use sloop_wire::types::{CoreId, Key};
 
     use super::*;
     use crate::fixtures::{accepted, key_of, put, wait_for};
+
+    #[test]
+    fn old_write_gets_no_further_attempt_after_a_hang_up() {
+        let (mut status, (_client, server)) = (ClientStatus::default(), accepted());
+        let write = Request::Put(put(Key::new("=a").unwrap(), "v"));
+        status.on_hang_up();
+        let may_start = [Duration::ZERO, MIN_STALL].map(|age| status.check(&server.socket, &write, age).is_ok());
+        assert_eq!(may_start, [true, false]);
+    }
 
     #[test]
     fn hang_up_during_stall_is_final() {
@@ -208,8 +217,8 @@ mod tests {
         status.on_input(2);
         status.on_output();
         status.on_input(3);
-        assert!(matches!(status.check(&server.socket, &write), Err(ServerError::TooLate { .. })));
+        assert!(matches!(status.check(&server.socket, &write, Duration::ZERO), Err(ServerError::TooLate { .. })));
         status.on_input(1);
-        assert_eq!(status.check(&server.socket, &write), Ok(()));
+        assert_eq!(status.check(&server.socket, &write, Duration::ZERO), Ok(()));
     }
 }

@@ -16,7 +16,7 @@ impl Worker {
     /// Withdraws the writes of clients that have given up. For a put that waits for its key, a hang-up is enough.
     pub(super) fn withdraw_abandoned_writes(&mut self) {
         let (now, batches) = (self.now.instant, &self.batches);
-        let writes = self.requests.take_withdrawable(|InFlight { origin, started_at, may_wait, .. }| {
+        let writes = self.requests.take_withdrawable(|InFlight { origin, first_sent, may_wait, .. }| {
             let connection: &Connection = match origin {
                 Origin::Binary(connection, _) | Origin::Redis(connection, _) => connection,
                 Origin::Batch(batch, _) => batches[*batch].connection(),
@@ -24,7 +24,7 @@ impl Worker {
                 Origin::Worker(..) => return false,
             };
             let client_status = connection.client_status();
-            client_status.has_given_up(now.since(*started_at)) || (*may_wait && client_status.has_hung_up())
+            client_status.has_given_up(first_sent.age(now)) || (*may_wait && client_status.has_hung_up())
         });
         self.withdraw(writes);
         if self.requests.len() > MAX_CHECKED_PER_TICK {

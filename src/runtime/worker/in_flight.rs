@@ -39,7 +39,9 @@ pub struct InFlight {
     /// The key, unless the request is a listing.
     pub key: Option<Key>,
     pub started_at: Instant,
+    /// When this attempt was sent, and when the first one was.
     pub sent: SentAt,
+    pub first_sent: SentAt,
     /// Whether the client has asked to wait until the key is absent.
     pub may_wait: bool,
     /// Whether the request's latency counts in this worker's load sample.
@@ -150,6 +152,7 @@ mod tests {
             key: None,
             started_at: Instant(0),
             sent: SentAt::before(Instant(0), Duration::ZERO),
+            first_sent: SentAt::before(Instant(0), Duration::ZERO),
             may_wait: false,
             is_sampled: false,
             forward_deadline: forward_deadline.map(Instant),

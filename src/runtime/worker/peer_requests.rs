@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
 use sloop_replication::codec::peer::{PeerEnvelope, Probe};
 use sloop_replication::ids::TicketId;
@@ -86,7 +87,7 @@ impl Worker {
             return self.reject(reply_to, Rejection::ShuttingDown);
         }
         if let PeerRequest::Forward(request) = &request
-            && connection.check_abandoned(request).is_err()
+            && connection.check_abandoned(request, Duration::ZERO).is_err()
         {
             return self.reject(reply_to, Rejection::Timeout);
         }

@@ -76,7 +76,7 @@ impl Worker {
             return self.send_to_redis(connection, position, Err(error));
         }
         let origin = Origin::Redis(Rc::clone(connection), position);
-        let checked = connection.check_abandoned(&request);
+        let checked = connection.check_abandoned(&request, self.now.instant.since(started_at));
         // A Redis client cannot choose a deadline, and any command may have to send a large value over a slow link.
         // After a stall or without a majority, it still fails after the default timeout.
         if request.key().is_some()
@@ -148,7 +148,7 @@ impl Worker {
     #[inline(always)]
     fn route_binary(&mut self, origin: Origin, connection: &Connection, request: Request, delay: Duration) {
         let arrival = Arrival::new(self.now.instant, &request, delay);
-        match connection.check_abandoned(&request) {
+        match connection.check_abandoned(&request, Duration::ZERO) {
             Ok(()) => self.route_request(origin, connection.tenant(), request, arrival),
             Err(error) => self.fail_request(origin, &request, arrival, error),
         }
@@ -224,6 +224,7 @@ impl Worker {
             key: request.key().cloned(),
             started_at: self.now.instant,
             sent: arrival.sent,
+            first_sent: arrival.first_sent,
             may_wait: request.may_wait(),
             // A forwarded request is sampled by the worker that serves it.
             is_sampled: forward_deadline.is_none() && is_load_sampled(request),

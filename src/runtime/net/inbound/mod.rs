@@ -278,8 +278,8 @@ impl Connection {
 
     /// Fails like [`ClientStatus::check`] if a request is a write that has been abandoned.
     #[inline]
-    pub fn check_abandoned(&self, request: &Request) -> Result<(), ServerError> {
-        if request.is_write() { self.client_status.borrow_mut().check(self.socket(), request) } else { Ok(()) }
+    pub fn check_abandoned(&self, request: &Request, age: Duration) -> Result<(), ServerError> {
+        if request.is_write() { self.client_status.borrow_mut().check(self.socket(), request, age) } else { Ok(()) }
     }
 
     /// Reads from the socket like [`Stream::receive`]. Fails on EOF or a network error.

@@ -19,8 +19,9 @@ const AVERAGING_SECONDS: u64 = 32;
 /// The spare rate, for backlogs, is inversely proportional to the request rate. This is their product.
 const SPARE_RATE_TIMES_REQUESTS: u64 = 5_000_000;
 
-/// The spare rate of a busy shard whose requests are fast, per second.
-const MIN_SPARE_RATE: u64 = 1_000;
+/// The least rate, per second. Keys that were deleted in a burst are long forgotten when they become due, and must go
+/// even if requests are always slow.
+const MIN_RATE: u64 = 500;
 
 /// Capacity of the bucket while there is nothing to collect, as a duration at the current rate.
 const IDLE_BURST: Duration = Duration::from_millis(20);
@@ -48,7 +49,7 @@ pub(crate) struct Pace {
 impl Pace {
     /// Creates the pace of a shard that counts as busy at first, because it may be returning to a busy cluster.
     pub(super) fn new(now: Instant) -> Pace {
-        let request_rate = SPARE_RATE_TIMES_REQUESTS / MIN_SPARE_RATE;
+        let request_rate = SPARE_RATE_TIMES_REQUESTS / MIN_RATE;
         Pace { refilled_at: now, sampled_at: now, request_rate, ..Pace::default() }
     }
 
@@ -73,8 +74,8 @@ impl Pace {
             self.sampled_at = now;
         }
         // The margin makes up for the keys whose values are dropped on the leader too.
-        let needed = self.recent_cost * 4 / 3 / AVERAGING_SECONDS;
-        let spare = throttle.key_rate((SPARE_RATE_TIMES_REQUESTS / self.request_rate.max(1)).max(MIN_SPARE_RATE));
+        let needed = MIN_RATE + self.recent_cost * 4 / 3 / AVERAGING_SECONDS;
+        let spare = throttle.key_rate(SPARE_RATE_TIMES_REQUESTS / self.request_rate.max(1));
         let tokens = |rate: u64, time: Duration| i64::try_from(u128::from(rate) * time.as_micros()).unwrap_or(i64::MAX);
         let limit = tokens(needed + spare, if is_sweeping { SWEEP_BURST } else { IDLE_BURST });
         let elapsed = now.since(std::mem::replace(&mut self.refilled_at, now));
@@ -137,9 +138,9 @@ mod tests {
 
     #[test]
     fn backlog_gives_way_to_requests() {
-        assert_eq!([50_000, 5_000, 500].map(|requests| spent(requests, 0, 0, 10)[9]), [1_000, 1_000, 10_000]);
+        assert_eq!([50_000, 5_000, 500].map(|requests| spent(requests, 0, 0, 10)[9]), [600, 1_500, 10_500]);
         let idle = spent(0, 0, 0, 10);
-        assert!(idle[0] <= 1_100 && (60_000..66_000).contains(&idle[9]), "{idle:?}");
+        assert!(idle[0] <= 1_100 && (60_000..67_000).contains(&idle[9]), "{idle:?}");
     }
 
     #[test]
@@ -148,10 +149,10 @@ mod tests {
         assert!(spent[60..].iter().all(|spent| (30_000..42_000).contains(spent)), "{spent:?}");
     }
 
-    /// On saturated CPUs, a low request rate is no sign of spare capacity.
+    /// On saturated CPUs, a low request rate does not indicate spare capacity.
     #[test]
     fn only_keeps_up_while_requests_are_slow() {
         let spent = spent(1_000, 3_000, 50, 200);
-        assert!(spent[100..].iter().all(|spent| (3_700..4_500).contains(spent)), "{spent:?}");
+        assert!(spent[100..].iter().all(|spent| (4_200..5_000).contains(spent)), "{spent:?}");
     }
 }

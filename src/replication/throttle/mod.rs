@@ -187,8 +187,8 @@ impl Throttle {
         (self.concurrency(BackgroundWork::Gc, max as usize) as u64).min(self.rate.div_ceil(KEY_COST))
     }
 
-    /// Whether the store can take the writes of garbage collection. They free disk space, so a lack of it is no reason
-    /// to wait.
+    /// Whether the store can take the writes of garbage collection. They free disk space, so a lack of it does not
+    /// block them.
     pub(crate) fn store_allows_gc(&self) -> bool {
         !self.is_store_full || self.is_out_of_space
     }

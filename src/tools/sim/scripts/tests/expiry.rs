@@ -140,13 +140,13 @@ fn values_survive_repeated_restarts_with_fast_clock() {
     ));
 }
 
-/// The background throttle alone would allow only one key per second. Ten keys expire per second, and must go within 9 s.
+/// The background throttle alone would allow only one key per second.
 #[test]
 fn collection_keeps_up_despite_the_throttle() {
     let puts: String =
-        (0..550).map(|i| format!("> put key{i} {i} ttl=30s at replica1 at once\n> wait 100ms\n")).collect();
-    let checks: String = (0..160).map(|i| format!("> stored key{i} at replica1 -> nothing\n")).collect();
-    check(&format!("cluster nodes=3 grace=4s rate=1024\n{puts}{checks}"));
+        (0..120).map(|i| format!("> put key{i} {i} ttl=1s at replica1 at once\n> wait 100ms\n")).collect();
+    let checks: String = (0..120).map(|i| format!("> stored key{i} at replica1 -> nothing\n")).collect();
+    check(&format!("cluster nodes=3 grace=4s rate=1024\n{puts}> wait 9s\n{checks}"));
 }
 
 #[test]

@@ -75,8 +75,8 @@ pub struct WorkerMetrics {
     operation_seconds: [Histogram; KINDS.len()],
     deadlines: [[Counter; DEADLINES.len()]; CLASSES.len()],
     refusals: [Counter; Refusal::ALL.len()],
-    /// The cause of the latest refusal, until the worker takes it for its log.
-    pub latest_refusal: Cell<Option<Refusal>>,
+    /// For each cause, whether it has occurred since the worker last wrote to its log.
+    pub unlogged_refusals: [Cell<bool>; Refusal::ALL.len()],
     staleness_seconds: Histogram,
     unbounded_reads: Counter,
     pub wal_syncs: Counter,
@@ -247,7 +247,7 @@ impl WorkerMetrics {
             operations: KINDS.map(|kind| OUTCOMES.map(|outcome| operation(kind, outcome))),
             operation_seconds: KINDS.map(seconds),
             refusals: Refusal::ALL.map(refusals),
-            latest_refusal: Cell::new(None),
+            unlogged_refusals: Default::default(),
             wal_syncs: counter("sloop_wal_syncs_total", "Group commits, each of which is one durable WAL write."),
             wal_records: counter("sloop_wal_records_total", "Records written to the WAL."),
             wal_bytes: counter("sloop_wal_written_bytes_total", "Bytes written to the WAL, including padding."),
@@ -296,7 +296,7 @@ impl WorkerMetrics {
     /// Records that a request was refused as overloaded, and returns the error for its client.
     pub fn record_refusal(&self, cause: Refusal) -> ServerError {
         self.refusals[cause as usize].increment(1);
-        self.latest_refusal.set(Some(cause));
+        self.unlogged_refusals[cause as usize].set(true);
         ServerError::overloaded(cause)
     }
 

@@ -306,8 +306,10 @@ impl Worker {
         self.start_flush();
         self.request_segment();
         self.publish_metrics();
-        if let Some(cause) = self.parts.metrics.latest_refusal.take() {
-            self.log_event(&Event::Refused(cause));
+        for cause in Refusal::ALL {
+            if self.parts.metrics.unlogged_refusals[cause as usize].take() {
+                self.log_event(&Event::Refused(cause));
+            }
         }
     }
 

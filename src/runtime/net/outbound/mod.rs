@@ -23,7 +23,7 @@ use sloop_replication::peer::{RpcError, peer_request_bytes};
 use sloop_replication::ring::{Liveness, Member, View};
 use sloop_replication::shard::Health;
 use sloop_wire::limits::DEFAULT_TIMEOUT;
-use sloop_wire::timeouts::{DIAL_BACKOFF, DIAL_TIMEOUT, LINK_CHECK_INTERVAL, LINK_TIMEOUT};
+use sloop_wire::timeouts::{DIAL_BACKOFF, DIAL_TIMEOUT, LINK_CHECK_INTERVAL, LINK_TIMEOUT, PING_INTERVAL};
 use sloop_wire::types::{CoreId, Instant, NodeId};
 
 use self::peer::{DialState, Peer, first_probe_delay, linked_core, probe_interval};
@@ -357,7 +357,8 @@ impl LinkPool {
         let request = DialRequest { from, attempt, node, address, cores, core: peer.core, failures: peer.failures };
         // If the dialer has exited, or its result finds the mailbox full, this request times out like any other.
         let _ = self.dial_requests.send(request);
-        self.set_due(node, Some(now + DIAL_TIMEOUT));
+        // Otherwise the dialer gives up first, and frees the attempt's descriptors for the next one.
+        self.set_due(node, Some(now + DIAL_TIMEOUT + PING_INTERVAL));
     }
 
     /// Handles a dial request that has failed. A link that it was to replace is closed.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, Reply, Request, SendTime, ServerError};
-use sloop_wire::timeouts::{CLIENT_PROBE_TIMEOUT, DEFAULT_HEDGE_DELAY, PING_TIMEOUT};
+use sloop_wire::timeouts::{CLIENT_PROBE_TIMEOUT, DEFAULT_HEDGE_DELAY, MAX_FAILOVER_DELAY, PING_TIMEOUT};
 use sloop_wire::types::NodeId;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -24,9 +24,6 @@ use super::writers::Writer;
 /// Delay before the first retry. It doubles with each further retry, up to [`MAX_RETRY_DELAY`].
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
-
-/// Maximum delay between attempts on a linearizable key. Its next proposer is ready within a few round trips.
-const MAX_FAILOVER_DELAY: Duration = Duration::from_millis(40);
 
 /// Growth of the backoff while nodes are overloaded. With the default timeout, a request gets about four attempts.
 const OVERLOAD_BACKOFF_FACTOR: u32 = 4;

@@ -1,5 +1,5 @@
 //! Limits, intervals and defaults of the replication protocol, with their rationale. The limits that also apply to
-//! clients are in [`sloop_wire::limits`], and the timeouts of failover in [`sloop_wire::timeouts`].
+//! clients are in [`sloop_wire::limits`], and the failover timeouts in [`sloop_wire::timeouts`].
 
 use std::time::Duration;
 
@@ -88,9 +88,6 @@ pub const MIN_BULK_VALUE_BYTES: usize = 256 * 1024;
 
 /// Maximum time that a small linearizable write may take to reach its proposer. Its sender has failed over long before.
 pub const MAX_FORWARD_DELAY: Duration = Duration::from_secs(1);
-
-/// Delay before a request for a linearizable key tries the replicas again, after none could propose it.
-pub const ROUTE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Minimum of the random delay between the end of a ballot and the same proposer's next one, which lets a rival finish.
 pub const MIN_BALLOT_DELAY: Duration = Duration::from_millis(5);
@@ -290,7 +287,6 @@ const _: () = assert!(is_ascending(&[DEDUP_WINDOW, TOMBSTONE_GRACE]));
 const _: () = assert!(is_ascending(&[FIRST_ANNOUNCEMENT_DELAY, RECOMPARE_DELAY, LEAF_MISMATCH_TIMEOUT]));
 const _: () = assert!(is_ascending(&[MIN_CUTOFF_MARGIN, MAX_CUTOFF_MARGIN, RECENT_CHANGE_RETENTION]));
 const _: () = assert!(is_ascending(&[MIN_BALLOT_DELAY, MAX_BALLOT_DELAY]));
-const _: () = assert!(is_ascending(&[ROUTE_RETRY_DELAY, PING_INTERVAL]));
 const _: () = assert!(MAX_ROUND_KEYS <= MAX_PAGE_ENTRIES);
 const _: () = assert!(DEFAULT_REPLICATION_FACTOR <= MAX_REPLICATION_FACTOR);
 

@@ -1,12 +1,12 @@
 //! The timeouts that decide how fast nodes and clients notice a failure and recover from it.
 //!
-//! They derive from the six base values below. **To fail over twice as fast, halve all six**, and the rest follows. If
-//! you change only some, the assertions at the end show which others must change too. The Python client has its own
-//! copies of the values that clients use.
+//! They derive from the six base values below. **To fail over twice as fast, halve all six**, and the rest follows,
+//! except for the round trips in [`DIAL_TIMEOUT`]. If you change only some, the assertions at the end show which others
+//! must change too. The Python client has timeouts of its own.
 //!
 //! | Failure | Noticed after | Base value |
 //! |---|---|---|
-//! | A replica or coordinator stops responding | [`DEFAULT_HEDGE_DELAY`], or twice its p99 | [`DEFAULT_HEDGE_DELAY`] |
+//! | A replica or coordinator stops responding | Twice its p99, or at least the base value | [`DEFAULT_HEDGE_DELAY`] |
 //! | A coordinator or gateway responds, but not to this request | [`BYPASS_DELAY`] | [`MAX_HEDGE_DELAY`] |
 //! | The proposer of a linearizable key stops responding | [`PING_INTERVAL`] + [`PING_TIMEOUT`] | [`PING_INTERVAL`] |
 //! | A disk hangs | [`HUNG_DISK_TIMEOUT`] | [`HUNG_DISK_TIMEOUT`] |
@@ -57,7 +57,7 @@ pub const EXTRA_REPLICA_WAIT: Duration = DEFAULT_HEDGE_DELAY;
 pub const BYPASS_DELAY: Duration = MAX_HEDGE_DELAY;
 
 /// How long a write that has its quorum waits for a second zone, and after its reply for the remaining replicas before
-/// it stores hints. It outlasts a slow fsync or a TCP retransmission. A peer that owes a response for longer is late,
+/// it stores hints. It outlasts a slow fsync or a TCP retransmission. A peer that takes longer to respond is late,
 /// whatever its usual latency.
 pub const STRAGGLER_TIMEOUT: Duration = MAX_HEDGE_DELAY.saturating_mul(2);
 
@@ -67,6 +67,9 @@ pub const FALLBACK_DELAY: Duration = BYPASS_DELAY.saturating_mul(4);
 /// The time that a peer has for an RPC, from its arrival. The time in transit is limited only by the link. A client's
 /// large write gets half of its remaining time, if that is longer.
 pub const PEER_REQUEST_TIMEOUT: Duration = HUNG_DISK_TIMEOUT.saturating_mul(2);
+
+/// A store that has accepted no write for this long counts as hung, and its writes are rejected without waiting.
+pub const MAX_WRITE_STALL: Duration = HUNG_DISK_TIMEOUT.saturating_mul(2);
 
 /// How long others are preferred to a peer that has timed out or been bypassed, before it gets another chance.
 pub const PEER_COOLDOWN: Duration = PEER_REQUEST_TIMEOUT.saturating_mul(5);
@@ -78,6 +81,12 @@ pub const CLIENT_PROBE_TIMEOUT: Duration = STRAGGLER_TIMEOUT.saturating_mul(2);
 
 /// A node that has answered nothing for this long, not even a ping, is silent. Paxos and clients then pass it over.
 pub const PING_TIMEOUT: Duration = PING_INTERVAL.saturating_mul(2);
+
+/// Delay before a request tries the replicas again, after none could propose it.
+pub const ROUTE_RETRY_DELAY: Duration = PING_INTERVAL.checked_div(5).unwrap();
+
+/// Maximum delay between a client's attempts. The key's next proposer is ready within a few round trips.
+pub const MAX_FAILOVER_DELAY: Duration = ROUTE_RETRY_DELAY.saturating_mul(2);
 
 /// Maximum of the random delay between two ballots of one proposer, which lets a rival finish its prepare and accept.
 pub const MAX_BALLOT_DELAY: Duration = DEFAULT_HEDGE_DELAY.saturating_mul(2);
@@ -127,7 +136,7 @@ pub const REPORT_TIMEOUT: Duration = PEER_REQUEST_TIMEOUT.saturating_mul(2);
 /// The longest supported round trip. A longer sample is due to a stall, and is discarded.
 pub const MAX_RTT: Duration = Duration::from_secs(1);
 
-/// Interval at which both ends look at a link: the sender for a stall, and the receiver to report progress.
+/// Interval at which both ends check a link: the sender for a stall, and the receiver to report progress.
 pub const LINK_CHECK_INTERVAL: Duration = LINK_TIMEOUT.checked_div(8).unwrap();
 
 /// A lane is probed once it has been silent for this long while a request of at least this age is in flight. A client
@@ -144,18 +153,19 @@ pub const DIAL_TIMEOUT: Duration = sum(&[MAX_RTT.saturating_mul(4), MAX_SILENCE]
 pub const DIAL_BACKOFF: Backoff = Backoff { min: PING_INTERVAL, max: LINK_TIMEOUT };
 
 /// Nodes that have been able to reach each other for this long, plus 20 round trips, must serve requests together.
-/// `docs/concepts/guarantees.md` promises it.
+/// `docs/concepts/guarantees.md` guarantees it.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
 
 // When the network heals, an attempt may be stuck, a new link may be about to be reset, or an old one may be dead
 // without its worker knowing. In each case the next attempt starts in time, and gossip has recovered too.
-const _: () = assert!(is_ascending(&[DIAL_BACKOFF.max, sum(&[DIAL_TIMEOUT, LINK_CHECK_INTERVAL]), RECOVERY_TIME]));
+const _: () =
+    assert!(is_ascending(&[DIAL_BACKOFF.max, sum(&[DIAL_TIMEOUT, PING_INTERVAL, LINK_CHECK_INTERVAL]), RECOVERY_TIME]));
 const _: () = assert!(is_ascending(&[sum(&[LINK_TIMEOUT, DIAL_BACKOFF.max, LINK_CHECK_INTERVAL]), RECOVERY_TIME]));
 const _: () =
     assert!(is_ascending(&[sum(&[LINK_DETECTION_TIME, DIAL_BACKOFF.min, LINK_CHECK_INTERVAL]), RECOVERY_TIME]));
 const _: () = assert!(is_ascending(&[sum(&[GOSSIP_DETECTION_TIME, REJOIN_INTERVAL]), RECOVERY_TIME]));
 
-// The cheap remedy comes first: a hedge, a bypass, a hint, a fallback. All leave the client time for another attempt.
+// Cheaper steps come first: a hedge, a bypass, a hint, a fallback. All leave the client time for another attempt.
 const _: () = assert!(is_ascending(&[WRITE_HEDGE_DELAY, BYPASS_DELAY, STRAGGLER_TIMEOUT, FALLBACK_DELAY]));
 const _: () = assert!(is_ascending(&[FALLBACK_DELAY, PEER_REQUEST_TIMEOUT, LINK_DETECTION_TIME, DEFAULT_TIMEOUT]));
 // A duel of proposers or a slow fsync causes no failover, and a failover waits for neither gossip nor the link.

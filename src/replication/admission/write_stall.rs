@@ -4,9 +4,9 @@
 //! outcome, and end the proposer's ballot. A delay instead shrinks the window of the node that has admitted the write.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use sloop_wire::message::Request;
+use sloop_wire::timeouts::MAX_WRITE_STALL;
 use sloop_wire::types::Instant;
 
 use super::{REQUEST_BYTES, max_start_delay};
@@ -14,9 +14,6 @@ use crate::io::SenderState;
 use crate::limits::MAX_PENDING_WRITE_BYTES;
 use crate::peer::{PeerRequest, peer_request_bytes};
 use crate::state::continuations::{ReplyTo, Requester};
-
-/// A store that has accepted no write for this long counts as hung, and its writes are rejected without waiting.
-const MAX_STALL: Duration = Duration::from_secs(2);
 
 /// The store sees a write only after the current input, so one input may start no more than about this many bytes.
 pub(crate) const MAX_RESUMED_BYTES: usize = 1024 * 1024;
@@ -73,7 +70,7 @@ impl WriteStall {
     }
 
     pub(crate) fn is_hung(&self, now: Instant) -> bool {
-        self.since.is_some_and(|since| now.since(since) >= MAX_STALL)
+        self.since.is_some_and(|since| now.since(since) >= MAX_WRITE_STALL)
     }
 
     /// Holds a write for up to half of its remaining time.
@@ -83,7 +80,7 @@ impl WriteStall {
             Write::Client(_) => 0,
             Write::Peer(_, request) => REQUEST_BYTES + peer_request_bytes(request),
         };
-        let max_delay = write.request().map_or(MAX_STALL, max_start_delay).min(MAX_STALL);
+        let max_delay = write.request().map_or(MAX_WRITE_STALL, max_start_delay).min(MAX_WRITE_STALL);
         let expires_at = now + (reply_to.arrival.deadline.since(now) / 2).min(max_delay);
         self.bytes += bytes;
         self.writes.push_back(Stalled { reply_to, write, bytes, expires_at });

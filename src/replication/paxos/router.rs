@@ -18,16 +18,14 @@ use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::message::{OperationNumber, Outcome, Refusal, Reply, Request, SendTime, ServerError};
 use sloop_wire::request::request_bytes;
 use sloop_wire::ring::Partition;
-use sloop_wire::timeouts::{BYPASS_DELAY, PING_INTERVAL, YIELD_TIME};
+use sloop_wire::timeouts::{BYPASS_DELAY, PING_INTERVAL, ROUTE_RETRY_DELAY, YIELD_TIME};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId};
 
 use super::writers::{Writers, check_client_id};
 use crate::collections::timers::Timers;
 use crate::ids::RequestId;
 use crate::io::store::{AdmissionError, LocalStore};
-use crate::limits::{
-    FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MIN_BULK_VALUE_BYTES, MIN_LARGE_SET_BYTES, ROUTE_RETRY_DELAY, WAIT_MARGIN,
-};
+use crate::limits::{FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MIN_BULK_VALUE_BYTES, MIN_LARGE_SET_BYTES, WAIT_MARGIN};
 use crate::paxos::rules::Nodes;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
 use crate::state::ShardState;

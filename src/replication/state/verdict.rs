@@ -1,8 +1,8 @@
-//! Decides when a peer is hedged, passed over or skipped. All components of a shard use this one [`Verdict`].
+//! Decides when a peer is hedged or skipped. All components of a shard use this one [`Verdict`].
 //!
 //! The evidence is gossip, the link, the delay of responses (see [`sloop_hedging::peers`]) and
 //! [pings](super::rpc::pings). It is kept per core, so that a stuck core cannot hide behind the rest of its node. The
-//! durations are in [`sloop_wire::timeouts`].
+//! durations are in [`sloop_wire::timeouts`]. Clients have rules of their own, in `client/hedge.rs`.
 
 use std::time::Duration;
 
@@ -17,10 +17,11 @@ use crate::ring::Liveness;
 /// How well a peer core is doing, best first. What applies to one verdict also applies to all worse ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
-    /// Nothing speaks against the core. Hedging a request to it needs budget.
+    /// The core is responding normally. Hedging a request to it needs budget.
     Healthy,
-    /// It owes a response, and has sent none for twice its p99 latency. Requests to it are hedged without budget,
-    /// writes also go to a fallback, and it is not used as a gateway.
+    /// It has requests outstanding, and has answered none for twice its p99 latency, within the bounds of
+    /// `DEFAULT_HEDGE_DELAY` and `STRAGGLER_TIMEOUT`. Requests to it are hedged without budget, writes also go to a
+    /// fallback, and it is not used as a gateway.
     Late,
     /// It has left a ping unanswered for [`PING_TIMEOUT`]. Paxos skips it, and turns to the next proposer or acceptor.
     /// Doing so for a core that is merely late would start a ballot, and slow it further.
@@ -88,6 +89,7 @@ impl ShardState {
     }
 
     /// Returns how long the node's core for the partition has had requests outstanding without responding to any.
+    /// It bounds the wait for a late node of a large write through a gateway, and of a write that needs a second zone.
     pub(crate) fn unresponsive_for(&self, partition: Partition, node: NodeId) -> Duration {
         let peer = self.peer_core((partition, node));
         peer.map(|peer| self.peers.unresponsive_for(peer, self.now.instant)).unwrap_or_default()

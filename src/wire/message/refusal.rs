@@ -1,15 +1,15 @@
 //! Why a node refuses a request as overloaded. Work is refused in three places:
 //!
-//! | Place | Guards | Causes | Code |
-//! |---|---|---|---|
-//! | The port | Memory | `request_memory`, `response_memory`, `http_limit`, `core_stalled` | `runtime/worker/` |
-//! | The shard | Concurrency | `queue`, `pending`, `listings`, `script_time` | `replication/admission/` |
-//! | The store | Its backlog | `disk_backlog` | `store/engine/admission.rs` |
+//! | Place | Protects | Causes |
+//! |---|---|---|
+//! | The port | Memory | `request_memory`, `response_memory`, `http_limit`, `core_stalled` |
+//! | The shard | Concurrency | `queue`, `pending`, `listings`, `script_time` |
+//! | The store | Its backlog | `disk_backlog` |
 //!
 //! The node that refuses counts the cause in `sloop_refusals_total`, and names it in its log and in the client's
-//! message. A message has no cause if the request needed a peer that sent only a bare rejection, or if the client's
-//! own queue is full. Every other reason not to run a request, such as a full disk, has its own
-//! [`ServerError`](super::ServerError).
+//! message. Only a full mailbox is not counted, because its worker does the counting. A message has no cause if the
+//! request needed a peer that sent only a bare rejection, or if the client's own queue is full. Every other reason not
+//! to run a request, such as a full disk, has its own [`ServerError`](super::ServerError).
 
 use std::fmt;
 
@@ -23,7 +23,7 @@ pub enum Refusal {
     RequestMemory,
     /// Port: unread responses have used up the tenant's share of the core's memory, so a read's values were dropped.
     ResponseMemory,
-    /// Port: an HTTP request has waited in vain for memory for its body or response, or for a slot.
+    /// Port: an HTTP request has timed out waiting for a slot, or for memory for its body or response.
     HttpLimit,
     /// Port: the key's core was stuck or paused. Its mailbox is full, or a write has waited in it for so long that the
     /// client may have given up.
@@ -40,7 +40,7 @@ pub enum Refusal {
     /// Shard: the tenant's scripts have used up their share of the core's time.
     ScriptTime,
     /// Store: the WAL queue, the memtables or the unflushed WAL are at their limit. The write has waited for half of
-    /// its timeout or `MAX_STALL`, or could not wait because the disk hangs or too many others are waiting.
+    /// its timeout or `MAX_WRITE_STALL`, or could not wait because the disk hangs or too many others are waiting.
     DiskBacklog,
 }
 

@@ -1,10 +1,10 @@
 //! Linearizable writes on a node that reaches no other replica.
 
-use sloop_wire::timeouts::BYPASS_DELAY;
+use sloop_wire::timeouts::{BYPASS_DELAY, ROUTE_RETRY_DELAY};
 
 use super::*;
 use crate::admission::MIN_WINDOW;
-use crate::limits::{MAX_PENDING_WRITE_BYTES, ROUTE_RETRY_DELAY};
+use crate::limits::MAX_PENDING_WRITE_BYTES;
 use crate::peer::RpcError;
 use crate::ring::{LayoutNode, ReplicationConfig};
 

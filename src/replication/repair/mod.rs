@@ -15,7 +15,6 @@ mod anti_entropy;
 mod comparison;
 pub(crate) mod copy_check;
 mod divergence;
-mod pacing;
 mod priority;
 mod schedule;
 pub(crate) mod serve;
@@ -29,7 +28,6 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use anti_entropy::AntiEntropy;
-use pacing::PeerPacing;
 pub use priority::OLDEST_ONE_IN;
 use session::Session;
 pub(crate) use session::SessionInput;
@@ -78,7 +76,6 @@ pub(crate) struct Repair {
     sessions_started: u64,
     /// Whether a session has ended since the scheduler last ran.
     pub(crate) has_free_slot: bool,
-    pacing: PeerPacing,
 }
 
 impl Repair {
@@ -90,7 +87,6 @@ impl Repair {
             sessions: BTreeMap::new(),
             sessions_started: 0,
             has_free_slot: false,
-            pacing: PeerPacing::default(),
         }
     }
 
@@ -167,7 +163,7 @@ impl Repair {
     /// Passes an input to its repair session, unless the session has already ended.
     pub(crate) fn on_session_input(&mut self, state: &mut ShardState, id: SessionId, input: SessionInput) {
         let Entry::Occupied(mut entry) = self.sessions.entry(id) else { return };
-        let result = entry.get_mut().handle(state, &mut self.pacing, input);
+        let result = entry.get_mut().handle(state, input);
         if result.is_err() || entry.get().is_complete(state) {
             let session = entry.remove();
             self.end_session(state, &session, result);
@@ -224,7 +220,7 @@ impl Repair {
             FailureReason::NoResponse(_, RpcError::Lost | RpcError::NotAccepted)
             | FailureReason::Rejected(_, Rejection::Overloaded | Rejection::Timeout) => {
                 if let Some(peer) = state.peer_core(replica) {
-                    self.pacing.on_overloaded(peer, state.now.instant);
+                    state.pacing.on_overloaded(peer, state.now.instant);
                 }
             }
             FailureReason::Rejected(_, rejection @ (Rejection::NoData | Rejection::Restoring)) => {

@@ -140,7 +140,7 @@ impl Repair {
     }
 
     fn has_extra_slot(&self, state: &ShardState, extra_sessions: usize, rtt: Duration) -> bool {
-        extra_sessions < self.pacing.page_size.count_in(state.throttle.bytes_in_flight(rtt)).min(MAX_EXTRA_SESSIONS)
+        extra_sessions < state.pacing.page_size.count_in(state.throttle.bytes_in_flight(rtt)).min(MAX_EXTRA_SESSIONS)
     }
 
     fn can_start(&self, state: &ShardState, slots: &Slots, replica @ (_, node): PeerReplica) -> bool {
@@ -157,7 +157,7 @@ impl Repair {
             return false;
         }
         let Some(peer) = state.peer_core((partition, node)) else { return false };
-        self.pacing.backoff_until(peer).is_none_or(|until| state.now.instant >= until && !slots.peers.contains(&peer))
+        state.pacing.backoff_until(peer).is_none_or(|until| state.now.instant >= until && !slots.peers.contains(&peer))
     }
 }
 

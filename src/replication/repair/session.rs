@@ -20,7 +20,6 @@ use sloop_wire::types::{Key, NodeId};
 
 use super::PeerReplica;
 use super::comparison::{compare_request, differing_leaves, peer_digests};
-use super::pacing::PeerPacing;
 use super::streaming::cleanup::may_delete;
 use super::window::{SplitPage, Window};
 use crate::causality::VersionSet;
@@ -146,14 +145,9 @@ impl Session {
     }
 
     /// Handles an input and takes the next steps. An error ends the session.
-    pub(super) fn handle(
-        &mut self,
-        state: &mut ShardState,
-        pacing: &mut PeerPacing,
-        input: SessionInput,
-    ) -> Result<(), FailureReason> {
+    pub(super) fn handle(&mut self, state: &mut ShardState, input: SessionInput) -> Result<(), FailureReason> {
         match input {
-            SessionInput::Response(response) => self.on_response(state, pacing, response)?,
+            SessionInput::Response(response) => self.on_response(state, response)?,
             SessionInput::PushResponse(_, Ok(PeerResponse::Stored)) => {
                 state.stats.repair_keys_pushed += 1;
                 self.exchange.in_flight -= 1;
@@ -167,7 +161,7 @@ impl Session {
             SessionInput::Resume => {}
         }
         match self.stage {
-            Stage::Exchange(index) => self.continue_exchange(state, pacing, index),
+            Stage::Exchange(index) => self.continue_exchange(state, index),
             Stage::CompareLeaves(_) | Stage::Scan | Stage::AwaitDurable => Ok(()),
         }
     }
@@ -208,12 +202,7 @@ impl Session {
         state.send(self.peer(), self.partition, request, RpcPurpose::Session(self.id, traffic));
     }
 
-    fn on_response(
-        &mut self,
-        state: &mut ShardState,
-        pacing: &mut PeerPacing,
-        response: PeerResult,
-    ) -> Result<(), FailureReason> {
+    fn on_response(&mut self, state: &mut ShardState, response: PeerResult) -> Result<(), FailureReason> {
         match (&self.stage, response) {
             (Stage::CompareLeaves(local), response) => {
                 let remote = peer_digests(self.peer(), response, local)?;
@@ -225,7 +214,7 @@ impl Session {
                 }
                 self.next_window(state, None)
             }
-            (Stage::Exchange(_), Ok(PeerResponse::Pulled(page))) => self.on_page(state, pacing, *page),
+            (Stage::Exchange(_), Ok(PeerResponse::Pulled(page))) => self.on_page(state, *page),
             (_, response) => Err(FailureReason::unexpected(self.peer(), &response)),
         }
     }
@@ -292,12 +281,7 @@ impl Session {
 
     /// Merges and pushes keys up to the limits on keys and bytes. When the page is done, continues with the next page,
     /// the next peer, the deletes of a cleanup or the next window.
-    fn continue_exchange(
-        &mut self,
-        state: &mut ShardState,
-        pacing: &mut PeerPacing,
-        index: usize,
-    ) -> Result<(), FailureReason> {
+    fn continue_exchange(&mut self, state: &mut ShardState, index: usize) -> Result<(), FailureReason> {
         if self.exchange.in_flight == 0 {
             self.exchange.pushed_bytes = 0;
         }
@@ -315,7 +299,7 @@ impl Session {
             let has_room = self.exchange.in_flight == 0 || self.exchange.pushed_bytes < PAGE_BYTES;
             let Some((key, bytes)) = self.exchange.to_push.pop_front_if(|_| has_room) else { break };
             self.exchange.pushed_bytes += bytes;
-            pacing.page_size.record(self.exchange.pushed_bytes);
+            state.pacing.page_size.record(self.exchange.pushed_bytes);
             self.exchange.in_flight += 1;
             state.load(LoadPurpose::Push(self.id, key.clone()), key, LoadMode::Complete);
         }
@@ -327,11 +311,11 @@ impl Session {
                 // So many keys were written that the window no longer shows which ones are absent.
                 return self.next_window(state, self.exchange.cursor.clone());
             }
-            self.pull(state, pacing);
+            self.pull(state);
             Ok(())
         } else if index + 1 < self.peers.len() {
             self.start_exchange(index + 1);
-            self.pull(state, pacing);
+            self.pull(state);
             Ok(())
         } else {
             if self.kind == SessionKind::Cleanup {
@@ -342,10 +326,11 @@ impl Session {
     }
 
     /// Requests the next page from the peer, unless either side is throttled or the last batch is not durable yet.
-    fn pull(&mut self, state: &mut ShardState, pacing: &PeerPacing) {
+    fn pull(&mut self, state: &mut ShardState) {
         let now = state.now.instant;
         let work = self.work(state);
-        let is_peer_paused = state.peer_core(self.peer_replica()).is_some_and(|peer| pacing.is_paused(peer, work, now));
+        let is_peer_paused =
+            state.peer_core(self.peer_replica()).is_some_and(|peer| state.pacing.is_paused(peer, work, now));
         let lacks_space =
             state.throttle.pauses_transfers && self.kind == SessionKind::Transfer && self.is_filling(state);
         self.exchange.is_paused = is_peer_paused
@@ -395,12 +380,7 @@ impl Session {
         skipped.into()
     }
 
-    fn on_page(
-        &mut self,
-        state: &mut ShardState,
-        pacing: &mut PeerPacing,
-        page: PulledPage,
-    ) -> Result<(), FailureReason> {
+    fn on_page(&mut self, state: &mut ShardState, page: PulledPage) -> Result<(), FailureReason> {
         let split = self.window.split_page(state, self.partition, self.exchange.cursor.as_ref(), &page);
         let SplitPage { ingest, to_merge, bytes, cost } = split.ok_or(FailureReason::InvalidResponse(self.peer()))?;
         if self.kind == SessionKind::Transfer {
@@ -413,13 +393,13 @@ impl Session {
         let work = self.work(state);
         state.throttle.charge(state.now.instant, work, cost);
         if let Some(peer) = state.peer_core(self.peer_replica()) {
-            pacing.on_page(peer, work, Duration::from_millis(page.pause_ms.into()), state.now.instant);
+            state.pacing.on_page(peer, work, Duration::from_millis(page.pause_ms.into()), state.now.instant);
         }
         if let Some(ingest) = ingest {
             self.last_lsn = state.append_ingest(ingest);
             self.last_batch = self.last_lsn;
         }
-        pacing.page_size.record(page.entries.bytes());
+        state.pacing.page_size.record(page.entries.bytes());
         self.has_copied |= !page.entries.is_empty();
         self.exchange.to_merge.extend(to_merge);
         self.exchange.has_last_page = page.next.is_none();
@@ -534,7 +514,7 @@ mod tests {
         let mut session = Session::new(SessionId(1), SessionKind::Repair, Partition(0), vec![NodeId(1)]);
         session.start_exchange(0);
         session.exchange.to_merge.extend((0..100).map(|i| (Key::new(i.to_string()).unwrap(), Arc::default())));
-        session.handle(&mut state, &mut PeerPacing::default(), SessionInput::Resume).unwrap();
+        session.handle(&mut state, SessionInput::Resume).unwrap();
         state.store_reads.loads_in_flight()
     }
 

@@ -82,7 +82,7 @@ impl Repair {
     fn repair_state(&self, state: &ShardState, replica: PeerReplica, divergence: &Divergence) -> RepairState {
         let now = state.now.instant;
         let mut repairs = self.sessions.values().filter(|session| session.kind == SessionKind::Repair);
-        let busy_until = state.peer_core(replica).and_then(|peer| self.pacing.backoff_until(peer));
+        let busy_until = state.peer_core(replica).and_then(|peer| state.pacing.backoff_until(peer));
         match divergence.certainty {
             _ if state.wal_failed => RepairState::WritesStopped,
             _ if state.verdict(replica.0, replica.1) >= Verdict::Unreachable => RepairState::ReplicaDown,

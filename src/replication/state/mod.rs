@@ -62,6 +62,7 @@ use crate::staleness::divergent_keys::{DivergentKeys, DivergentLeaves};
 use crate::staleness::missing_partitions::MissingPartitions;
 use crate::staleness::sync_proofs::SyncProofs;
 use crate::throttle::Throttle;
+use crate::throttle::pacing::PeerPacing;
 
 /// The state that all components of a shard share.
 #[derive(Debug)]
@@ -106,6 +107,8 @@ pub(crate) struct ShardState {
     pub(crate) hedge_budget: HedgeBudget,
     /// The rate limit for background work.
     pub(crate) throttle: Throttle,
+    /// The limits that peers impose on repair sessions.
+    pub(crate) pacing: PeerPacing,
     pub(crate) rpcs: Rpcs,
     pub(crate) network_waits: NetworkWaits,
     pub(crate) offers: Offers,
@@ -177,6 +180,7 @@ impl ShardState {
             divergence: DivergentKeys::default(),
             hedge_budget: HedgeBudget::new(config.hedge_percent),
             throttle: Throttle::new(now.instant, config.background_rate),
+            pacing: PeerPacing::default(),
             rpcs: Rpcs::new(seed),
             network_waits: NetworkWaits::default(),
             offers: Offers::default(),

@@ -15,6 +15,7 @@
 //! Garbage collection must keep up with clients however low the rate is, so only its backlog is throttled
 //! (`gc/pace.rs`).
 
+pub(crate) mod pacing;
 pub(crate) mod pipelining;
 
 use std::time::Duration;

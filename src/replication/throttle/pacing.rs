@@ -12,7 +12,7 @@ use crate::throttle::pipelining::MessageSize;
 
 /// When this shard may next ask each peer core for data.
 #[derive(Debug, Default)]
-pub(super) struct PeerPacing {
+pub(crate) struct PeerPacing {
     /// Peer cores that failed to serve a session and have not sent a page since. The I/O thread of such a core may be
     /// busy for minutes while the core still answers all other requests.
     overloaded_peers: BTreeMap<PeerCore, Overloaded>,
@@ -20,7 +20,7 @@ pub(super) struct PeerPacing {
     /// applies to all sessions of that kind of work.
     paused_until: BTreeMap<(PeerCore, BackgroundWork), Instant>,
     /// How much a session has in flight: a pulled page, or its pushes.
-    pub(super) page_size: MessageSize,
+    pub(crate) page_size: MessageSize,
 }
 
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ struct Overloaded {
 
 impl PeerPacing {
     /// Backs off from a peer core that timed out or rejected a request as overloaded.
-    pub(super) fn on_overloaded(&mut self, peer: PeerCore, now: Instant) {
+    pub(crate) fn on_overloaded(&mut self, peer: PeerCore, now: Instant) {
         let overload = self.overloaded_peers.entry(peer).or_default();
         // Sessions that started together fail together, so they count as one failure.
         if now >= overload.backoff_until {
@@ -41,17 +41,17 @@ impl PeerPacing {
     }
 
     /// Resets the backoff of a peer core that has sent a page, and starts the pause that it requested.
-    pub(super) fn on_page(&mut self, peer: PeerCore, work: BackgroundWork, pause: Duration, now: Instant) {
+    pub(crate) fn on_page(&mut self, peer: PeerCore, work: BackgroundWork, pause: Duration, now: Instant) {
         self.overloaded_peers.remove(&peer);
         self.paused_until.insert((peer, work), now + pause);
     }
 
     /// Returns when one session may probe an overloaded peer core, or `None` if it is not known to be overloaded.
-    pub(super) fn backoff_until(&self, peer: PeerCore) -> Option<Instant> {
+    pub(crate) fn backoff_until(&self, peer: PeerCore) -> Option<Instant> {
         self.overloaded_peers.get(&peer).map(|overload| overload.backoff_until)
     }
 
-    pub(super) fn is_paused(&self, peer: PeerCore, work: BackgroundWork, now: Instant) -> bool {
+    pub(crate) fn is_paused(&self, peer: PeerCore, work: BackgroundWork, now: Instant) -> bool {
         self.paused_until.get(&(peer, work)).is_some_and(|until| now < *until)
     }
 }

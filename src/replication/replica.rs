@@ -26,15 +26,13 @@ pub(super) fn on_fetch(state: &mut ShardState, store: &mut impl LocalStore, repl
 
 fn load_for_fetch(state: &mut ShardState, reply_to: ReplyTo, fetch: Fetch, mode: LoadMode) {
     let key = fetch.key.clone();
-    let request = Box::new(ReplicaRequest::Fetch(fetch));
-    state.pending_responses.insert(reply_to, PendingResponse::Load(request));
+    state.pending_responses.insert(reply_to, PendingResponse::Fetch(Box::new(fetch)));
     state.load(LoadPurpose::Fetch(reply_to.requester), key, mode);
 }
 
 /// Completes a read after the store has loaded its key.
 pub(super) fn on_fetch_loaded(state: &mut ShardState, requester: Requester, result: LoadResult) {
-    let Some((reply_to, PendingResponse::Load(request))) = state.pending_responses.remove(requester) else { return };
-    let ReplicaRequest::Fetch(fetch) = *request else { unreachable!("only a fetch loads the durable versions") };
+    let Some((reply_to, PendingResponse::Fetch(fetch))) = state.pending_responses.remove(requester) else { return };
     let response = match result {
         Ok(versions) => fetch_response(state, &fetch, versions),
         Err(unreadable) if unreadable.is_undecodable => PeerResponse::Rejected(Rejection::Undecodable),
@@ -43,7 +41,7 @@ pub(super) fn on_fetch_loaded(state: &mut ShardState, requester: Requester, resu
     if let PeerResponse::Versions(Some(versions)) | PeerResponse::Replaced { versions, .. } = &response
         && versions.is_head()
     {
-        return load_for_fetch(state, reply_to, fetch, LoadMode::Complete);
+        return load_for_fetch(state, reply_to, *fetch, LoadMode::Complete);
     }
     state.respond(requester, response);
 }
@@ -105,11 +103,7 @@ fn limit_wait(state: &ShardState, reply_to: ReplyTo) -> ReplyTo {
 /// Returns whether a request that is waiting for its key needs the values that `head` omits.
 pub(super) fn needs_values(state: &ShardState, requester: Requester, head: &VersionSet) -> bool {
     let Some(PendingResponse::Load(request)) = state.pending_responses.get(requester) else { return false };
-    match &**request {
-        ReplicaRequest::Merge(merge) => !merge.versions.replaces_values_of(head),
-        ReplicaRequest::Offer(_) | ReplicaRequest::Confirm(_) => false,
-        ReplicaRequest::Fetch(..) => true,
-    }
+    matches!(&**request, ReplicaRequest::Merge(merge) if !merge.versions.replaces_values_of(head))
 }
 
 /// Serves a request whose key the store has loaded, and returns the key's versions afterwards.
@@ -151,7 +145,6 @@ fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, new
             }
             newest
         }
-        ReplicaRequest::Fetch(..) => unreachable!("a fetch reads the durable versions, not the newest"),
     }
 }
 

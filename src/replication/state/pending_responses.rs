@@ -15,6 +15,8 @@ pub(crate) enum PendingResponse {
     Load(Box<ReplicaRequest>),
     /// The store has to load the key of a prepare or an accept.
     Vote(Box<Vote>),
+    /// The store has to load the durable versions of a key, rather than the newest.
+    Fetch(Box<Fetch>),
     /// A WAL record has to be fsynced before this response is sent.
     Durable(PeerResponse),
     /// The store has to scan a page of keys that a peer's repair session is pulling.
@@ -33,7 +35,6 @@ pub(crate) enum ReplicaRequest {
     Merge(Merge),
     Offer(Merge),
     Confirm(Confirm),
-    Fetch(Fetch),
 }
 
 impl ReplicaRequest {
@@ -45,7 +46,6 @@ impl ReplicaRequest {
         match self {
             ReplicaRequest::Merge(merge) | ReplicaRequest::Offer(merge) => &merge.key,
             ReplicaRequest::Confirm(confirm) => &confirm.key,
-            ReplicaRequest::Fetch(fetch) => &fetch.key,
         }
     }
 }
@@ -57,6 +57,7 @@ impl PendingResponse {
         match self {
             PendingResponse::Load(request) => Some(ring.partition(request.key())),
             PendingResponse::Vote(vote) => Some(ring.partition(&vote.key)),
+            PendingResponse::Fetch(fetch) => Some(ring.partition(&fetch.key)),
             PendingResponse::Listing(partition) => Some(*partition),
             PendingResponse::Durable(_) | PendingResponse::Scan | PendingResponse::Barrier | PendingResponse::Gc => {
                 None
@@ -86,9 +87,9 @@ impl ShardState {
     /// the older layout.
     pub(crate) fn reject_outdated(&mut self) {
         let newest = self.view.newest_layout_id();
-        let outdated = self
-            .pending_responses
-            .matching(|pending| matches!(pending, PendingResponse::Load(_) | PendingResponse::Listing(_)));
+        let outdated = self.pending_responses.matching(|pending| {
+            matches!(pending, PendingResponse::Load(_) | PendingResponse::Fetch(_) | PendingResponse::Listing(_))
+        });
         for requester in outdated {
             self.respond_if_pending(requester, PeerResponse::Rejected(Rejection::LayoutMismatch(newest)));
         }

@@ -163,7 +163,7 @@ pub fn hint_key(partition_key: &PartitionKey, target: NodeId) -> Vec<u8> {
 /// Fails if the entry is not a valid hint.
 pub fn decode_hint(key: &[u8], value: &[u8]) -> Result<(PartitionKey, Hint), KeyspaceError> {
     let (partition_key, target) = parse_hint_key(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
-    let counted = decode_value(key, value, get_counted_flag)?;
+    let counted = decode_value(key, value, |from| from.flag("counted"))?;
     Ok((partition_key, Hint { target, counted }))
 }
 
@@ -176,15 +176,6 @@ pub(crate) fn decode_value<T>(
     let mut reader = Reader::new(value);
     let decoded = get(&mut reader).and_then(|decoded| reader.finish().map(|()| decoded));
     decoded.map_err(|cause| KeyspaceError::Value { key: key.to_vec(), cause })
-}
-
-/// Decodes whether a hint counted towards W.
-pub(super) fn get_counted_flag(from: &mut Reader) -> Result<bool, DecodeError> {
-    match from.u8("counted")? {
-        0 => Ok(false),
-        1 => Ok(true),
-        tag => Err(DecodeError::UnknownTag { what: "counted", tag: tag.into() }),
-    }
 }
 
 fn parse_hint_key(key: &[u8]) -> Option<(PartitionKey, NodeId)> {

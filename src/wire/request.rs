@@ -436,6 +436,10 @@ fn get_write_mode(from: &mut Reader) -> Result<WriteMode> {
 /// The tag of [`Change::Program`].
 const PROGRAM: u8 = 4;
 
+// The variants in the order of their tags.
+const SET_CONDITIONS: [SetCondition; 3] = [SetCondition::Always, SetCondition::IfAbsent, SetCondition::IfPresent];
+const PROGRAM_EFFECTS: [ProgramEffect; 3] = [ProgramEffect::Read, ProgramEffect::Delete, ProgramEffect::Write];
+
 fn put_change(out: &mut BytesMut, change: &Change) {
     match change {
         Change::Touch(condition) => out.put_slice(&[0, *condition as u8]),
@@ -469,22 +473,12 @@ fn get_change(from: &mut Reader) -> Result<Change> {
         }),
         1 => Change::Add(from.u64("amount")?.cast_signed()),
         2 => {
-            let condition = match from.u8("condition")? {
-                0 => SetCondition::Always,
-                1 => SetCondition::IfAbsent,
-                2 => SetCondition::IfPresent,
-                tag => return Err(unknown_tag("condition", tag)),
-            };
+            let condition = from.variant("condition", &SET_CONDITIONS)?;
             Change::Set { condition, keeps_expiry: from.flag("set flags")?, value: from.value()? }
         }
         3 => Change::Delete,
         PROGRAM => {
-            let effect = match from.u8("effect")? {
-                0 => ProgramEffect::Read,
-                1 => ProgramEffect::Delete,
-                2 => ProgramEffect::Write,
-                tag => return Err(unknown_tag("effect", tag)),
-            };
+            let effect = from.variant("effect", &PROGRAM_EFFECTS)?;
             let tenant = from.u64("tenant")?;
             let code = from.bytes32("code", MAX_REQUEST_FRAME_BYTES)?;
             Change::Program(Box::new(Program { code: from.to_bytes(code), effect, tenant }))

@@ -44,7 +44,6 @@ use sloop_wire::types::{CoreId, Key, NodeId, WallTime};
 use sloop_wire::{DecodeError, Reader};
 
 use super::segment::SegmentSalt;
-use crate::keyspace;
 
 const RECORD_HEADER_BYTES: usize = 17;
 const BATCH_HEADER_PAYLOAD_BYTES: usize = 26;
@@ -228,7 +227,7 @@ impl RawRecord {
             FULL_STATE | DELTA => get_versions_record(&mut reader, key, self.kind == FULL_STATE)?,
             HINT => {
                 let target = NodeId(reader.u64("target")?);
-                Record::Hint { key, hint: Hint { target, counted: keyspace::get_counted_flag(&mut reader)? } }
+                Record::Hint { key, hint: Hint { target, counted: reader.flag("counted")? } }
             }
             DELIVERED => Record::Delivered { key, target: NodeId(reader.u64("target")?) },
             DROP => Record::Drop { key, leaf_delta: get_leaf_delta(&mut reader)? },

@@ -8,7 +8,7 @@ use sloop_replication::causality::deletion::QueuePage;
 use sloop_replication::causality::encoding;
 use sloop_replication::causality::{AcceptorRecord, VersionSet};
 use sloop_replication::io::{Hint, LoadMode};
-use sloop_replication::merkle::{MerkleTree, MerkleTrees};
+use sloop_replication::merkle::MerkleTree;
 use sloop_store::dedup::{BlockId, DedupBlock};
 use sloop_store::keyspace::{self, KeyspaceError};
 use sloop_store::read::{ReadTree, read_versions};
@@ -110,23 +110,7 @@ impl Tree {
     /// # Errors
     /// Fails on an I/O error or a corrupt entry.
     pub fn merkle_tree(&self, partition: Partition) -> Result<Option<MerkleTree>, LsmError> {
-        let key = keyspace::merkle_key(partition);
-        let Some(value) = self.data.get(&key).map_err(|cause| self.read_error(cause))? else {
-            return Ok(None);
-        };
-        keyspace::decode_merkle_tree(&key, &value).map(|(_, tree)| Some(tree)).map_err(|cause| self.entry_error(cause))
-    }
-
-    /// Reads the Merkle trees of all partitions in this tree.
-    ///
-    /// # Errors
-    /// Fails on an I/O error or a corrupt entry.
-    pub fn merkle_trees(&self) -> Result<MerkleTrees, LsmError> {
-        let mut merkle_trees = MerkleTrees::default();
-        for (partition, tree) in self.collect_entries(keyspace::MERKLE_PREFIX, keyspace::decode_merkle_tree)? {
-            merkle_trees.insert(partition, tree);
-        }
-        Ok(merkle_trees)
+        Ok(self.entry(&keyspace::merkle_key(partition), keyspace::decode_merkle_tree)?.map(|(_, tree)| tree))
     }
 
     /// Reads the acceptor record of a partition, if it has one.
@@ -134,11 +118,7 @@ impl Tree {
     /// # Errors
     /// Fails on an I/O error or a corrupt entry.
     pub fn acceptor(&self, partition: Partition) -> Result<Option<AcceptorRecord>, LsmError> {
-        let key = keyspace::acceptor_key(partition);
-        let Some(value) = self.data.get(&key).map_err(|cause| self.read_error(cause))? else {
-            return Ok(None);
-        };
-        keyspace::decode_acceptor(&key, &value).map(|(_, record)| Some(record)).map_err(|cause| self.entry_error(cause))
+        Ok(self.entry(&keyspace::acceptor_key(partition), keyspace::decode_acceptor)?.map(|(_, record)| record))
     }
 
     /// Reads all hints with their keys, ordered by target node, partition, leaf and key.
@@ -173,6 +153,11 @@ impl Tree {
 
     pub(super) fn contains(&self, key: &[u8]) -> Result<bool, LsmError> {
         self.data.contains_key(key).map_err(|cause| self.read_error(cause))
+    }
+
+    fn entry<T>(&self, key: &[u8], decode: Decode<T>) -> Result<Option<T>, LsmError> {
+        let Some(value) = self.data.get(key).map_err(|cause| self.read_error(cause))? else { return Ok(None) };
+        decode(key, &value).map(Some).map_err(|cause| self.entry_error(cause))
     }
 
     pub(super) fn collect_entries<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> Result<Vec<T>, LsmError> {

@@ -76,6 +76,15 @@ impl Quorums {
         self.capped(quorum, self.r)
     }
 
+    /// Returns whether a request uses the local quorum, and the quorum that it needs across all regions.
+    pub(crate) fn resolve(self, requested: u8, is_write: bool) -> (bool, Quorum) {
+        if is_write {
+            (self.is_local_write(requested), self.write_capped(requested))
+        } else {
+            (self.is_local_read(requested), self.read_capped(requested))
+        }
+    }
+
     fn capped(self, quorum: u8, default: u8) -> Quorum {
         match quorum {
             0 => Quorum::new(self.n, default),

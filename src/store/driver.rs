@@ -230,21 +230,11 @@ impl ShardDriver {
         self.queue(Input::Suspended(partition));
     }
 
-    /// Asks the other replicas whether they can read a partition; see [`Input::CheckCopies`].
-    pub fn check_copies(&mut self, partition: Partition) {
-        self.queue(Input::CheckCopies(partition));
-    }
-
     /// Puts a settled partition back into service, with the Merkle tree of its remaining keys. If `is_missing`, the
     /// shard first restores it from the other replicas.
     pub fn resume(&mut self, partition: Partition, merkle_tree: MerkleTree, is_missing: bool) {
         self.engine.resume(partition, merkle_tree);
         self.queue(Input::Resumed { partition, is_missing });
-    }
-
-    /// Lets a partition's linearizable keys continue if they have lost their majority to corruption.
-    pub fn accept_loss(&mut self, partition: Partition) {
-        self.queue(Input::AcceptLoss(partition));
     }
 
     /// Fails a group commit. The shard accepts no more writes, and switches to the actor id `actor`.

@@ -343,12 +343,7 @@ impl Forward {
         let mut destination = Destination::Anywhere;
         let mut needed = 0;
         for layout in self.layouts(view) {
-            let quorums = Quorums::of(layout);
-            let (is_local, quorum) = if self.request.is_write() {
-                (quorums.is_local_write(requested), quorums.write_capped(requested))
-            } else {
-                (quorums.is_local_read(requested), quorums.read_capped(requested))
-            };
+            let (is_local, quorum) = Quorums::of(layout).resolve(requested, self.request.is_write());
             if is_local && layout.replicas(self.partition).any(|replica| view.is_in_local_region(layout, replica)) {
                 return Destination::InRegion;
             }

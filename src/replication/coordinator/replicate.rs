@@ -338,8 +338,9 @@ impl Replication {
             cx.fail_quorum(self.quorum.unmet_error());
             self.mark_replied(cx.now());
         }
-        let replicas = self.quorum.mark_unsent_as_hinted();
-        self.store_hints(cx.state, replicas);
+        for replica in self.quorum.mark_unsent_as_hinted() {
+            cx.state.store_hint(replica, self.write.spec.key.clone(), false);
+        }
         if self.quorum.is_in_flight() { Progress::Pending } else { Progress::Done }
     }
 
@@ -387,11 +388,5 @@ impl Replication {
     fn mark_replied(&mut self, now: Instant) {
         assert!(self.replied_at.is_none(), "a write replies only once");
         self.replied_at = Some(now);
-    }
-
-    fn store_hints(&self, state: &mut ShardState, replicas: Nodes) {
-        for replica in replicas {
-            state.store_hint(replica, self.write.spec.key.clone(), false);
-        }
     }
 }

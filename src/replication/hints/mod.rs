@@ -137,10 +137,8 @@ impl HintTable {
                 hint.lsn = lsn;
             }
             None => {
-                target_hints.keys.insert(
-                    key,
-                    StoredHint { counted, lsn, in_flight: false, not_before: Instant(0), since: self.now },
-                );
+                let hint = StoredHint { counted, lsn, in_flight: false, not_before: Instant(0), since: self.now };
+                target_hints.keys.insert(key, hint);
                 *target_hints.counts_by_timestamp.entry(self.now).or_default() += 1;
                 self.bytes += bytes;
                 self.count += 1;

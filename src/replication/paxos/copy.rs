@@ -111,11 +111,8 @@ impl Copies {
         for entry in page.entries.iter() {
             match entry.decode() {
                 Ok((key, versions)) if state.ring.partition(&key) == copy.pull.partition => {
-                    state.throttle.charge_unthrottled(
-                        state.now.instant,
-                        WORK,
-                        copy_cost(entry.key.len(), versions.bytes()),
-                    );
+                    let cost = copy_cost(entry.key.len(), versions.bytes());
+                    state.throttle.charge_unthrottled(state.now.instant, WORK, cost);
                     copy.to_merge.push_back((key, Arc::new(versions)));
                 }
                 _ => return self.on_failed(id),

@@ -317,16 +317,10 @@ impl Router {
             let is_unknown = pending.request.is_write() && outcome.as_ref().is_err_and(ServerError::may_have_written);
             state.stats.paxos_unknown_outcomes += u64::from(is_unknown);
             if state.has_distant_members {
-                let network_time = state.forward_network_time(
-                    pending.proposer.unwrap_or(state.view.me),
-                    pending.partition,
-                    &pending.request,
-                );
-                state.network_waits.record(
-                    id,
-                    pending.arrived_at,
-                    state.now.instant.min(pending.arrived_at + network_time),
-                );
+                let proposer = pending.proposer.unwrap_or(state.view.me);
+                let due_at =
+                    pending.arrived_at + state.forward_network_time(proposer, pending.partition, &pending.request);
+                state.network_waits.record(id, pending.arrived_at, due_at.min(state.now.instant));
             }
         }
         state.reply(requester, outcome);

@@ -453,17 +453,10 @@ impl Session {
             && !state.fences.is_hidden(&key, digest)
         {
             self.has_copied = true;
-            state.throttle.charge(
-                state.now.instant,
-                self.work(state),
-                copy_cost(key.as_bytes().len(), versions.bytes()),
-            );
-            state.send(
-                self.peer(),
-                self.partition,
-                PeerRequest::merge(&key, &versions, None),
-                RpcPurpose::Push(self.id, key),
-            );
+            let cost = copy_cost(key.as_bytes().len(), versions.bytes());
+            state.throttle.charge(state.now.instant, self.work(state), cost);
+            let request = PeerRequest::merge(&key, &versions, None);
+            state.send(self.peer(), self.partition, request, RpcPurpose::Push(self.id, key));
         } else {
             self.skip(key);
         }

@@ -112,7 +112,8 @@ impl Shard {
     /// Handles one input, and appends the resulting effects to `effects` in order.
     #[inline]
     pub fn handle(&mut self, now: Now, input: Input, store: &mut impl LocalStore, effects: &mut Effects) {
-        self.state.set_now(now);
+        self.state.pauses.observe(now);
+        self.state.now = now;
         std::mem::swap(&mut self.state.effects, effects);
         let mut counted = self.state.effects.len();
         self.dispatch(input, store);

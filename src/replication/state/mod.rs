@@ -247,11 +247,7 @@ impl ShardState {
     /// Returns the R or W of a request with the quorum `requested`, in the layout that reads use.
     pub(crate) fn required_responses(&self, partition: Partition, requested: u8, is_write: bool) -> u8 {
         let quorums = self.quorums;
-        let (is_local, quorum) = if is_write {
-            (quorums.is_local_write(requested), quorums.write_capped(requested))
-        } else {
-            (quorums.is_local_read(requested), quorums.read_capped(requested))
-        };
+        let (is_local, quorum) = quorums.resolve(requested, is_write);
         if !is_local {
             return quorum.needed();
         }
@@ -351,13 +347,6 @@ impl ShardState {
         self.hints.insert(target, key, counted, lsn);
         self.stats.hints_stored += 1;
         Some(lsn)
-    }
-
-    /// Sets the time of the current input.
-    #[inline]
-    pub(crate) fn set_now(&mut self, now: Now) {
-        self.pauses.observe(now);
-        self.now = now;
     }
 
     /// Returns the send time for a forwarded request. It includes suspends, because a peer takes a clock that has

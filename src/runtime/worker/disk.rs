@@ -135,8 +135,8 @@ impl Worker {
                     tracing::error!(%partition, "corrected a Merkle tree that did not match its partition");
                 }
             }
-            PartitionCommand::AcceptLoss => driver.accept_loss(partition),
-            PartitionCommand::CheckCopies => driver.check_copies(partition),
+            PartitionCommand::AcceptLoss => driver.queue(Input::AcceptLoss(partition)),
+            PartitionCommand::CheckCopies => driver.queue(Input::CheckCopies(partition)),
             PartitionCommand::Suspend => driver.suspend(partition),
             PartitionCommand::Resume { merkle_tree, is_missing } => driver.resume(partition, *merkle_tree, is_missing),
         }

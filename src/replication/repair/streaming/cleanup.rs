@@ -50,12 +50,8 @@ impl Cleanup {
             return;
         }
         self.next_check = state.now.instant + CLEANUP_INTERVAL;
-        self.pending = self
-            .unreplicated_partitions
-            .iter()
-            .copied()
-            .filter(|partition| trees.summary(*partition).keys > 0)
-            .collect();
+        self.pending.clone_from(&self.unreplicated_partitions);
+        self.pending.retain(|partition| trees.summary(*partition).keys > 0);
         self.partitions_with_data = self.pending.len() as u64;
         for busy in in_session {
             self.pending.retain(|partition| *partition != busy);

@@ -188,12 +188,8 @@ impl ShardState {
         match &request {
             PeerRequest::Forward(request) => deadline = now + request.timeout(),
             PeerRequest::Merge(merge) if merge.versions.is_large() => {
-                self.offers.on_sent(
-                    id,
-                    [&[to], &merge.pass_to[..]].concat(),
-                    &merge.key,
-                    now + FIRST_ANNOUNCEMENT_DELAY,
-                );
+                let receivers = [&[to], &merge.pass_to[..]].concat();
+                self.offers.on_sent(id, receivers, &merge.key, now + FIRST_ANNOUNCEMENT_DELAY);
             }
             PeerRequest::Vote(vote) if vote.register().is_some_and(|register| register.is_large()) => {
                 // A node that has forwarded the request must know before its pings queue up behind the value.

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use sloop_replication::io::Input;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
@@ -53,7 +54,7 @@ impl SimWorker {
     /// Continues the rebuilds whose partitions have settled.
     pub(super) fn poll_suspended(&mut self, env: &mut Env) {
         for (partition, _) in self.driver.engine.settle() {
-            self.driver.check_copies(partition);
+            self.driver.queue(Input::CheckCopies(partition));
             self.drain_inputs(env);
         }
     }
@@ -89,7 +90,7 @@ impl SimWorker {
         env.checker.on_resumed(env.now, self.addr.node, partition);
         self.driver.resume(partition, merkle_tree, store.missing.contains(&partition));
         if is_approved {
-            self.driver.accept_loss(partition);
+            self.driver.queue(Input::AcceptLoss(partition));
         }
         self.drain_inputs(env);
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::{Counter, Gauge, counter, gauge, with_local_recorder};
+use metrics::{Counter, Gauge, with_local_recorder};
 use metrics_process::Collector;
 use rustix::fs::statvfs;
 use sloop_admin_api::health::{ClusterHealth, Finding};
@@ -15,6 +15,7 @@ use sloop_replication::ring::{ChangeStep, Liveness, View};
 use sloop_runtime::disk_threads::maintenance::StoreHealth;
 use sloop_runtime::io::IoBackend;
 use sloop_runtime::metrics::lsm::LsmMetrics;
+use sloop_runtime::metrics::register::Registrar;
 use sloop_runtime::metrics::worker::WorkerMetrics;
 use sloop_wire::types::CoreId;
 use tokio::sync::watch;
@@ -28,52 +29,6 @@ const DISK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often the LSM statistics are read. The dashboard derives rates from them every two seconds.
 const LSM_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-const ACCESS_DENIED: &str = "sloop_access_denied_total";
-const CERTIFICATE_EXPIRY: &str = "sloop_certificate_expiry_timestamp_seconds";
-const LAST_RELOAD: &str = "sloop_config_last_reload_successful";
-const IO_BACKEND: &str = "sloop_io_backend_info";
-const CLOCK_OFFSET: &str = "sloop_clock_offset_seconds";
-const FINDING: &str = "sloop_health_finding";
-const UNDER_REPLICATED: &str = "sloop_partitions_under_replicated";
-const NO_QUORUM: &str = "sloop_partitions_without_quorum";
-const LOST: &str = "sloop_partitions_lost";
-const MEMBER_RTT: &str = "sloop_member_rtt_seconds";
-
-/// Names and help texts of the gauges.
-const GAUGES: [(&str, &str); 20] = [
-    (FINDING, "1 while this node sees the finding, otherwise 0."),
-    (UNDER_REPLICATED, "Partitions with fewer working replicas than they should have."),
-    (NO_QUORUM, "Partitions in which this kind of request to this node cannot reach its quorum."),
-    (LOST, "Partitions whose data no reachable replica has."),
-    ("sloop_data_disk_size_bytes", "Size of the file system that holds the data directory."),
-    ("sloop_data_disk_free_bytes", "Free space on the data disk that is available to the node."),
-    ("sloop_data_disk_writable_bytes", "Free space on the data disk beyond the reserve. At 0, the node rejects puts."),
-    ("sloop_store_corrupt", "1 while the store has a corrupt tree that has not been rebuilt, otherwise 0."),
-    ("sloop_build_info", "Always 1; the labels give the version and commit."),
-    (IO_BACKEND, "Always 1; the label names the I/O backend in use."),
-    ("sloop_uptime_seconds", "Time since the node started."),
-    ("sloop_view_epoch", "Number of layout, address, liveness and round-trip changes that this node has seen."),
-    ("sloop_layout_number", "Version of the active layout."),
-    ("sloop_layout_nodes", "Number of nodes in the active layout."),
-    ("sloop_layout_change_step", "Step of the layout change in progress, 1 to 3; 0 if there is none."),
-    ("sloop_members", "Number of members by liveness, as seen by this node."),
-    (CERTIFICATE_EXPIRY, "Earliest expiry in the node's certificate chain, in seconds since the Unix epoch."),
-    (LAST_RELOAD, "0 if the last configuration reload failed, otherwise 1."),
-    (CLOCK_OFFSET, "How far the peer's clock is ahead of this node's."),
-    (MEMBER_RTT, "Network round-trip time to the peer, rounded; 0 within one site."),
-];
-
-/// Names and help texts of the counters.
-const COUNTERS: [(&str, &str); 7] = [
-    ("sloop_member_rollbacks_total", "Number of times that a member was detected starting from an old disk image."),
-    ("sloop_store_rebuilds_total", "Corrupt trees that have been rebuilt."),
-    ("sloop_scrubbed_bytes_total", "Bytes of the store that scrubs have read."),
-    ("sloop_handshakes_total", "Handshakes on the binary and Redis ports."),
-    (ACCESS_DENIED, "Requests and connections denied by the ACL."),
-    ("sloop_log_lines_lost_total", "Log lines dropped because they could not be written to standard error."),
-    ("sloop_gossip_packets_total", "Gossip packets received."),
-];
 
 /// The metrics of a node.
 pub struct Metrics {
@@ -98,6 +53,8 @@ pub struct Metrics {
     pub log_lines_lost: Counter,
     pub(crate) member_rollbacks: Counter,
     last_reload: Gauge,
+    /// Registers the metrics that appear after startup.
+    node: Registrar,
 }
 
 /// The outcomes of receiving a gossip packet, and their labels.
@@ -112,45 +69,73 @@ const PACKET_OUTCOMES: [(Result<(), DropReason>, &str); 5] = [
 impl Metrics {
     /// Creates the recorder and registers the node-level metrics. `commit` is the revision of the build.
     pub fn new(commit: &'static str) -> Metrics {
-        let recorder = Arc::new(Recorder::new());
+        let recorder = Arc::new(Recorder::default());
         let process = Collector::default();
-        with_local_recorder(&*Arc::clone(&recorder), || {
-            process.describe();
-            for (name, help) in GAUGES {
-                metrics::describe_gauge!(name, help);
-            }
-            for (name, help) in COUNTERS {
-                metrics::describe_counter!(name, help);
-            }
-            gauge!("sloop_build_info", "version" => env!("CARGO_PKG_VERSION"), "commit" => commit).set(1);
-            let last_reload = gauge!(LAST_RELOAD);
-            last_reload.set(1);
-            let handshakes = |outcome| counter!("sloop_handshakes_total", "outcome" => outcome);
-            Metrics {
-                recorder,
-                process,
-                disk_size: gauge!("sloop_data_disk_size_bytes"),
-                disk_free: gauge!("sloop_data_disk_free_bytes"),
-                disk_writable: gauge!("sloop_data_disk_writable_bytes"),
-                lsm: LsmMetrics::register(),
-                store_corrupt: gauge!("sloop_store_corrupt"),
-                store_rebuilds: counter!("sloop_store_rebuilds_total"),
-                scrubbed_bytes: counter!("sloop_scrubbed_bytes_total"),
-                uptime_seconds: gauge!("sloop_uptime_seconds"),
-                handshakes_accepted: handshakes("accepted"),
-                handshakes_rejected: handshakes("rejected"),
-                view_epoch: gauge!("sloop_view_epoch"),
-                layout_number: gauge!("sloop_layout_number"),
-                layout_nodes: gauge!("sloop_layout_nodes"),
-                change_step: gauge!("sloop_layout_change_step"),
-                members: ["up", "suspect", "down"].map(|liveness| gauge!("sloop_members", "liveness" => liveness)),
-                packets: PACKET_OUTCOMES
-                    .map(|(_, outcome)| counter!("sloop_gossip_packets_total", "outcome" => outcome)),
-                log_lines_lost: counter!("sloop_log_lines_lost_total"),
-                member_rollbacks: counter!("sloop_member_rollbacks_total"),
-                last_reload,
-            }
-        })
+        with_local_recorder(&*recorder, || process.describe());
+        let node = Registrar::new(Arc::clone(&recorder) as _);
+        let counter = |name, help| node.counter(name, help);
+        let gauge = |name, help| node.gauge(name, help);
+        let build = node.with("version", env!("CARGO_PKG_VERSION")).with("commit", commit);
+        build.gauge("sloop_build_info", "Always 1; the labels give the version and commit.").set(1);
+        let last_reload =
+            gauge("sloop_config_last_reload_successful", "0 if the last configuration reload failed, otherwise 1.");
+        last_reload.set(1);
+        let handshakes = |outcome| {
+            let help = "Handshakes on the binary and Redis ports.";
+            node.with("outcome", outcome).counter("sloop_handshakes_total", help)
+        };
+        let members = ["up", "suspect", "down"].map(|liveness| {
+            node.with("liveness", liveness)
+                .gauge("sloop_members", "Number of members by liveness, as seen by this node.")
+        });
+        let packets = PACKET_OUTCOMES.map(|(_, outcome)| {
+            node.with("outcome", outcome).counter("sloop_gossip_packets_total", "Gossip packets received.")
+        });
+        Metrics {
+            recorder,
+            process,
+            disk_size: gauge("sloop_data_disk_size_bytes", "Size of the file system that holds the data directory."),
+            disk_free: gauge(
+                "sloop_data_disk_free_bytes",
+                "Free space on the data disk that is available to the node.",
+            ),
+            disk_writable: gauge(
+                "sloop_data_disk_writable_bytes",
+                "Free space on the data disk beyond the reserve. At 0, the node rejects puts.",
+            ),
+            lsm: LsmMetrics::register(&node),
+            store_corrupt: gauge(
+                "sloop_store_corrupt",
+                "1 while the store has a corrupt tree that has not been rebuilt, otherwise 0.",
+            ),
+            store_rebuilds: counter("sloop_store_rebuilds_total", "Corrupt trees that have been rebuilt."),
+            scrubbed_bytes: counter("sloop_scrubbed_bytes_total", "Bytes of the store that scrubs have read."),
+            uptime_seconds: gauge("sloop_uptime_seconds", "Time since the node started."),
+            handshakes_accepted: handshakes("accepted"),
+            handshakes_rejected: handshakes("rejected"),
+            view_epoch: gauge(
+                "sloop_view_epoch",
+                "Number of layout, address, liveness and round-trip changes that this node has seen.",
+            ),
+            layout_number: gauge("sloop_layout_number", "Version of the active layout."),
+            layout_nodes: gauge("sloop_layout_nodes", "Number of nodes in the active layout."),
+            change_step: gauge(
+                "sloop_layout_change_step",
+                "Step of the layout change in progress, 1 to 3; 0 if there is none.",
+            ),
+            members,
+            packets,
+            log_lines_lost: counter(
+                "sloop_log_lines_lost_total",
+                "Log lines dropped because they could not be written to standard error.",
+            ),
+            member_rollbacks: counter(
+                "sloop_member_rollbacks_total",
+                "Number of times that a member was detected starting from an old disk image.",
+            ),
+            last_reload,
+            node,
+        }
     }
 
     /// Counts a successful or failed handshake on the binary port.
@@ -161,7 +146,9 @@ impl Metrics {
 
     /// Registers the counter of requests that the ACL has denied for an access token.
     pub fn access_denied_counter(&self, token: &str) -> Counter {
-        with_local_recorder(&*self.recorder, || counter!(ACCESS_DENIED, "token" => token.to_owned()))
+        self.node
+            .with("token", token)
+            .counter("sloop_access_denied_total", "Requests and connections denied by the ACL.")
     }
 
     /// Returns the recorder of all metrics of the node.
@@ -181,24 +168,27 @@ impl Metrics {
 
     /// Records the I/O backend that the node has selected.
     pub fn set_io_backend(&self, backend: IoBackend) {
-        with_local_recorder(&*self.recorder, || gauge!(IO_BACKEND, "backend" => backend.to_string())).set(1);
+        let help = "Always 1; the label names the I/O backend in use.";
+        self.node.with("backend", backend).gauge("sloop_io_backend_info", help).set(1);
     }
 
     /// Sets when the node's certificate expires, in seconds since the Unix epoch.
     #[expect(clippy::cast_precision_loss, reason = "a gauge; exact up to 2^53")]
     pub fn set_certificate_expiry(&self, expires_at: u64) {
-        with_local_recorder(&*self.recorder, || gauge!(CERTIFICATE_EXPIRY)).set(expires_at as f64);
+        let help = "Earliest expiry in the node's certificate chain, in seconds since the Unix epoch.";
+        self.node.gauge("sloop_certificate_expiry_timestamp_seconds", help).set(expires_at as f64);
     }
 
     /// Records how far a member's clock is ahead of this node's, in milliseconds.
     #[expect(clippy::cast_precision_loss, reason = "a gauge; exact for 285,000 years")]
     pub(crate) fn set_clock_offset(&self, peer: &str, offset: i64) {
-        let gauge = with_local_recorder(&*self.recorder, || gauge!(CLOCK_OFFSET, "peer" => peer.to_owned()));
-        gauge.set(offset as f64 / 1_000.0);
+        let help = "How far the peer's clock is ahead of this node's.";
+        self.node.with("peer", peer).gauge("sloop_clock_offset_seconds", help).set(offset as f64 / 1_000.0);
     }
 
     fn set_rtt(&self, peer: &str, rtt: Duration) {
-        with_local_recorder(&*self.recorder, || gauge!(MEMBER_RTT, "peer" => peer.to_owned())).set(rtt.as_secs_f64());
+        let help = "Network round-trip time to the peer, rounded; 0 within one site.";
+        self.node.with("peer", peer).gauge("sloop_member_rtt_seconds", help).set(rtt.as_secs_f64());
     }
 
     /// Updates the layout and membership gauges.
@@ -232,19 +222,22 @@ impl Metrics {
         for (findings, value) in [(previous, 0), (findings, 1)] {
             series.extend(findings.iter().map(|finding| ((&finding.name, finding.severity, &finding.node), value)));
         }
-        with_local_recorder(&*self.recorder, || {
-            gauge!(UNDER_REPLICATED).set(partitions.under_replicated);
-            gauge!(NO_QUORUM, "kind" => "read").set(partitions.no_quorum.reads);
-            gauge!(NO_QUORUM, "kind" => "write").set(partitions.no_quorum.writes);
-            gauge!(NO_QUORUM, "kind" => "linearizable_read").set(partitions.no_quorum.linearizable_reads);
-            gauge!(NO_QUORUM, "kind" => "linearizable_write").set(partitions.no_quorum.linearizable_writes);
-            gauge!(LOST).set(partitions.lost);
-            for ((name, severity, node), value) in series {
-                let node = node.clone().unwrap_or_default();
-                gauge!(FINDING, "finding" => name.clone(), "level" => severity.to_string(), "member" => node)
-                    .set(value);
-            }
-        });
+        for ((name, severity, member), value) in series {
+            let finding = self.node.with("finding", name).with("level", severity);
+            let finding = finding.with("member", member.as_deref().unwrap_or_default());
+            finding.gauge("sloop_health_finding", "1 while this node sees the finding, otherwise 0.").set(value);
+        }
+        let help = "Partitions with fewer working replicas than they should have.";
+        self.node.gauge("sloop_partitions_under_replicated", help).set(partitions.under_replicated);
+        self.node
+            .gauge("sloop_partitions_lost", "Partitions whose data no reachable replica has.")
+            .set(partitions.lost);
+        let help = "Partitions in which this kind of request to this node cannot reach its quorum.";
+        let no_quorum = |kind| self.node.with("kind", kind).gauge("sloop_partitions_without_quorum", help);
+        no_quorum("read").set(partitions.no_quorum.reads);
+        no_quorum("write").set(partitions.no_quorum.writes);
+        no_quorum("linearizable_read").set(partitions.no_quorum.linearizable_reads);
+        no_quorum("linearizable_write").set(partitions.no_quorum.linearizable_writes);
     }
 
     /// Keeps the store's health metrics up to date. Never returns.

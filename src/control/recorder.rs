@@ -21,6 +21,7 @@ use crate::histogram::Histogram;
 const NO_EXTRA_LABEL: Option<(&str, &str)> = None;
 
 /// The metrics backend of a node.
+#[derive(Default)]
 pub struct Recorder {
     pub(crate) counters: Registry<AtomicU64>,
     pub(crate) gauges: Registry<AtomicU64>,
@@ -30,15 +31,6 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    pub(crate) fn new() -> Recorder {
-        Recorder {
-            counters: Registry::new(),
-            gauges: Registry::new(),
-            histograms: Registry::new(),
-            help: Mutex::default(),
-        }
-    }
-
     /// Renders all metrics, sorted by name and labels. No lock is held while formatting, so workers can register new
     /// series meanwhile.
     pub(crate) fn render(&self) -> String {
@@ -95,11 +87,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// The series of one type, by the name and labels with which they are exported.
 pub(crate) struct Registry<T>(Mutex<BTreeMap<Key, Arc<Series<T>>>>);
 
-impl<T> Registry<T> {
-    fn new() -> Registry<T> {
+impl<T> Default for Registry<T> {
+    fn default() -> Registry<T> {
         Registry(Mutex::default())
     }
+}
 
+impl<T> Registry<T> {
     /// Returns the part of a series that belongs to the core in `key`, and creates it if necessary.
     fn register(&self, key: &Key, create: impl FnOnce() -> T) -> Arc<T> {
         let core = key.labels().find(|label| label.key() == CORE).and_then(|label| label.value().parse().ok());
@@ -214,7 +208,7 @@ mod tests {
             }
         };
         let exporter = PrometheusBuilder::new().set_buckets(&SECONDS_BUCKETS).unwrap().build_recorder();
-        let recorder = Recorder::new();
+        let recorder = Recorder::default();
         with_local_recorder(&exporter, record);
         with_local_recorder(&recorder, record);
         assert_eq!(recorder.render(), exporter.handle().render());

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use metrics::{Gauge, with_local_recorder};
+use metrics::Gauge;
 use sloop_replication::shard::RegionLag;
 use sloop_wire::types::Instant;
 
-use super::register::{SharedRecorder, gauge};
+use super::register::Registrar;
 
 const REPLICATION_LAG: &str = "sloop_replication_lag_seconds";
 
@@ -18,16 +18,15 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One gauge per region. The gauges of all workers are exported as their maximum.
 pub struct LagMetrics {
-    core: String,
-    recorder: SharedRecorder,
+    core: Registrar,
     measured_at: Option<Instant>,
     /// Each region's gauge, and its value in seconds at `measured_at`.
     regions: BTreeMap<String, (Gauge, f64)>,
 }
 
 impl LagMetrics {
-    pub(super) fn new(core: &str, recorder: SharedRecorder) -> LagMetrics {
-        LagMetrics { core: core.to_owned(), recorder, measured_at: None, regions: BTreeMap::new() }
+    pub(super) fn new(core: Registrar) -> LagMetrics {
+        LagMetrics { core, measured_at: None, regions: BTreeMap::new() }
     }
 
     /// Updates the gauges, and calls `measure` if that is due.
@@ -45,17 +44,13 @@ impl LagMetrics {
     fn replace(&mut self, lags: Vec<RegionLag>) {
         let mut previous = std::mem::take(&mut self.regions);
         for RegionLag { region, lag } in lags {
-            let gauge = previous.remove(&region).map_or_else(|| self.register(&region), |(gauge, _)| gauge);
+            let register = || self.core.with("region", &region).gauge(REPLICATION_LAG, HELP);
+            let gauge = previous.remove(&region).map_or_else(register, |(gauge, _)| gauge);
             self.regions.insert(region, (gauge, lag.map_or(f64::INFINITY, |lag| lag.as_secs_f64())));
         }
         // A series cannot be removed, and a region that has left must not raise an alert.
         for (gauge, _) in previous.into_values() {
             gauge.set(0);
         }
-    }
-
-    fn register(&self, region: &str) -> Gauge {
-        let labels = [("core", self.core.clone()), ("region", region.to_owned())];
-        with_local_recorder(&self.recorder, || gauge(REPLICATION_LAG, HELP, &labels))
     }
 }

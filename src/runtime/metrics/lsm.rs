@@ -3,7 +3,7 @@
 use metrics::{Counter, Gauge};
 use sloop_lsm::LsmStats;
 
-use super::register::{counter, gauge};
+use super::register::Registrar;
 
 /// The exported form of [`LsmStats`].
 pub struct LsmMetrics {
@@ -18,9 +18,9 @@ pub struct LsmMetrics {
 
 impl LsmMetrics {
     /// Registers the metrics. This must run under a local recorder.
-    pub fn register() -> LsmMetrics {
-        let gauge = |name, help| gauge(name, help, &[]);
-        let counter = |name, help| counter(name, help, &[]);
+    pub fn register(node: &Registrar) -> LsmMetrics {
+        let gauge = |name, help| node.gauge(name, help);
+        let counter = |name, help| node.counter(name, help);
         LsmMetrics {
             level_0_tables: gauge("sloop_lsm_level0_tables", "Highest number of level 0 tables in any LSM tree."),
             debt_bytes: gauge("sloop_compaction_debt_bytes", "Estimated size of the data that is due for compaction."),

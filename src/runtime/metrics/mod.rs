@@ -1,6 +1,6 @@
 //! What a worker reports about itself: Prometheus metrics, key counts and repair progress, hot keys, and liveness.
 
-mod register;
+pub mod register;
 pub mod export;
 pub mod shard;
 pub mod redis;

@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use metrics::{Counter, with_local_recorder};
+use metrics::Counter;
 use sloop_resp::{CommandId, Error};
 
-use super::register::{SharedRecorder, counter};
+use super::register::Registrar;
 use crate::log_limit::LogLimit;
 
 /// Maximum number of different rejections that one worker logs.
@@ -25,20 +25,17 @@ pub struct RedisMetrics {
     rejections: RefCell<BTreeMap<&'static str, Counter>>,
     logged_rejections: RefCell<LogLimit<String>>,
     logged_passwords: RefCell<LogLimit<()>>,
-    core: String,
-    recorder: SharedRecorder,
+    core: Registrar,
 }
 
 impl RedisMetrics {
-    pub(super) fn new(core: &str, recorder: SharedRecorder) -> RedisMetrics {
-        let commands = [const { OnceCell::new() }; CommandId::COUNT];
+    pub(super) fn new(core: Registrar) -> RedisMetrics {
         let metrics = RedisMetrics {
-            commands,
+            commands: [const { OnceCell::new() }; CommandId::COUNT],
             rejections: RefCell::default(),
             logged_rejections: LogLimit::new(MAX_LOGGED_REJECTIONS, Duration::MAX).into(),
             logged_passwords: LogLimit::per_minute(1).into(),
-            core: core.to_owned(),
-            recorder,
+            core,
         };
         // Both metrics exist from the start, so that alerts can refer to them.
         metrics.counter(CommandId::AUTH);
@@ -69,7 +66,8 @@ impl RedisMetrics {
     }
 
     fn counter(&self, id: CommandId) -> &Counter {
-        let register = || self.register("sloop_redis_commands_total", "Supported Redis commands, by name.", id.name());
+        let help = "Supported Redis commands, by name.";
+        let register = || self.core.with("command", id.name()).counter("sloop_redis_commands_total", help);
         self.commands[id.index()].get_or_init(register)
     }
 
@@ -77,13 +75,10 @@ impl RedisMetrics {
         let help = "Redis commands that were unknown, unsupported or over a limit, by name.";
         let register = || {
             let has_series = REJECTED_COMMANDS.iter().any(|slot| *slot.get_or_init(|| command) == command);
-            self.register("sloop_redis_rejected_total", help, if has_series { command } else { "other" })
+            self.core
+                .with("command", if has_series { command } else { "other" })
+                .counter("sloop_redis_rejected_total", help)
         };
         self.rejections.borrow_mut().entry(command).or_insert_with(register).increment(count);
-    }
-
-    fn register(&self, name: &'static str, help: &'static str, command: &str) -> Counter {
-        let labels = [("core", self.core.clone()), ("command", command.to_owned())];
-        with_local_recorder(&self.recorder, || counter(name, help, &labels))
     }
 }

@@ -1,22 +1,46 @@
-//! Registers metrics together with their help text. These functions must run under a local recorder.
+//! Registers metrics together with their help text.
 
+use std::fmt::Display;
 use std::sync::Arc;
 
-use metrics::{Counter, Gauge, Histogram, Recorder};
+use metrics::{Counter, Gauge, Histogram, Recorder, with_local_recorder};
 
-/// The metrics recorder that all workers share. They retain it to register metrics for new peers and regions.
+/// The metrics recorder that all workers share.
 pub type SharedRecorder = Arc<dyn Recorder + Send + Sync>;
 
-pub(super) type Labels<'a> = &'a [(&'static str, String)];
-
-pub(super) fn counter(name: &'static str, help: &'static str, labels: Labels<'_>) -> Counter {
-    metrics::counter!(description: help, name, labels)
+/// Registers metrics that have the same labels. Registering a series again returns another handle to it.
+#[derive(Clone)]
+pub struct Registrar {
+    recorder: SharedRecorder,
+    labels: Vec<(&'static str, String)>,
 }
 
-pub(super) fn gauge(name: &'static str, help: &'static str, labels: Labels<'_>) -> Gauge {
-    metrics::gauge!(description: help, name, labels)
-}
+impl Registrar {
+    /// Creates a registrar without labels.
+    pub fn new(recorder: SharedRecorder) -> Registrar {
+        Registrar { recorder, labels: Vec::new() }
+    }
 
-pub(super) fn histogram(name: &'static str, help: &'static str, labels: Labels<'_>) -> Histogram {
-    metrics::histogram!(description: help, name, labels)
+    /// Returns a registrar with one more label.
+    #[must_use]
+    pub fn with(&self, label: &'static str, value: impl Display) -> Registrar {
+        let mut registrar = self.clone();
+        registrar.labels.push((label, value.to_string()));
+        registrar
+    }
+
+    /// Registers a counter.
+    pub fn counter(&self, name: &'static str, help: &'static str) -> Counter {
+        with_local_recorder(&self.recorder, || metrics::counter!(description: help, name, self.labels.as_slice()))
+    }
+
+    /// Registers a gauge.
+    pub fn gauge(&self, name: &'static str, help: &'static str) -> Gauge {
+        with_local_recorder(&self.recorder, || metrics::gauge!(description: help, name, self.labels.as_slice()))
+    }
+
+    /// Registers a histogram.
+    pub fn histogram(&self, name: &'static str, help: &'static str) -> Histogram {
+        with_local_recorder(&self.recorder, || metrics::histogram!(description: help, name, self.labels.as_slice()))
+    }
 }

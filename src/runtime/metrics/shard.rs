@@ -9,7 +9,7 @@ use sloop_replication::merkle::PartitionSummary;
 use sloop_replication::peer::background_work::BackgroundWork;
 use sloop_wire::types::Instant;
 
-use super::register::{counter, gauge};
+use super::register::Registrar;
 
 type Getter<T> = fn(&T) -> u64;
 
@@ -168,13 +168,11 @@ pub struct ShardMetrics {
 
 impl ShardMetrics {
     /// Registers the metrics of one shard. Must run under a local recorder.
-    pub fn register(core: &str) -> ShardMetrics {
-        let labels = &[("core", core.to_owned())];
-        let labelled = LABELLED_COUNTERS.map(|((name, help, label), value, read)| {
-            (counter(name, help, &[("core", core.to_owned()), (label, value.to_owned())]), read)
-        });
-        let counters = COUNTERS.map(|(name, help, read)| (counter(name, help, labels), read));
-        let gauge = |name, help| gauge(name, help, labels);
+    pub fn register(core: &Registrar) -> ShardMetrics {
+        let labelled = LABELLED_COUNTERS
+            .map(|((name, help, label), value, read)| (core.with(label, value).counter(name, help), read));
+        let counters = COUNTERS.map(|(name, help, read)| (core.counter(name, help), read));
+        let gauge = |name, help| core.gauge(name, help);
         ShardMetrics {
             counters: counters.into_iter().chain(labelled).collect(),
             gauges: GAUGES.map(|(name, help, _)| gauge(name, help)),

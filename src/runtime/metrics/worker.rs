@@ -5,10 +5,9 @@
 //! Most series [lose the core](super::export) when they are exported.
 
 use std::cell::Cell;
-use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::{Counter, Gauge, Histogram, with_local_recorder};
+use metrics::{Counter, Gauge, Histogram};
 use sloop_replication::peer::Traffic;
 use sloop_replication::shard::Health;
 use sloop_store::EngineStats;
@@ -17,8 +16,7 @@ use sloop_wire::types::CoreId;
 
 use super::lag::LagMetrics;
 use super::redis::RedisMetrics;
-pub use super::register::SharedRecorder;
-use super::register::{counter, gauge, histogram};
+use super::register::{Registrar, SharedRecorder};
 use super::shard::{Metric, ShardMetrics};
 
 /// Upper bounds of the latency buckets, in seconds: doubling from 20 µs to 10 s.
@@ -106,8 +104,8 @@ pub struct WorkerMetrics {
     pub shard: ShardMetrics,
     pub lag: LagMetrics,
     pub redis: RedisMetrics,
-    core: String,
-    recorder: SharedRecorder,
+    /// Registers the metrics of peers and tokens when they appear.
+    core: Registrar,
 }
 
 pub struct PeerMetrics {
@@ -168,72 +166,29 @@ impl PeerMetrics {
 impl WorkerMetrics {
     /// Registers the metrics of one worker, so that they are exported with a value of zero from the start.
     pub fn new(recorder: SharedRecorder, core: CoreId) -> WorkerMetrics {
-        with_local_recorder(&Arc::clone(&recorder), || WorkerMetrics::register(&core.to_string(), recorder))
-    }
-
-    /// Registers the metrics of a peer, or returns the existing ones.
-    pub fn peer(&self, name: &str) -> PeerMetrics {
-        with_local_recorder(&self.recorder, || {
-            let labels = &[("core", self.core.clone()), ("peer", name.to_owned())];
-            let traffic = |(_, kind): (Traffic, &str)| {
-                let labels = &[("core", self.core.clone()), ("peer", name.to_owned()), ("kind", kind.to_owned())];
-                TrafficMetrics {
-                    requests: counter(PEER_REQUESTS, "Requests sent to the peer, by purpose.", labels),
-                    sent_bytes: counter(PEER_SENT_BYTES, "Request bytes sent to the peer.", labels),
-                    received_bytes: counter(PEER_RECEIVED_BYTES, "Response bytes received from the peer.", labels),
-                }
-            };
-            let counter = |name, help| counter(name, help, labels);
-            let gauge = |name, help| gauge(name, help, labels);
-            PeerMetrics {
-                traffic: TRAFFIC.map(traffic),
-                links: gauge("sloop_peer_connections", "Open links to the peer, of two connections each."),
-                links_lost: counter("sloop_peer_connections_lost_total", "Links to the peer that were lost."),
-                requests_in_flight: gauge("sloop_peer_requests_in_flight", "Requests awaiting the peer's response."),
-                queued_bytes: gauge("sloop_peer_queued_bytes", "Request bytes buffered for the peer."),
-                requests_not_sent: counter(
-                    "sloop_peer_requests_dropped_total",
-                    "Requests to the peer dropped because the connection was down or full.",
-                ),
-                read_p99_seconds: gauge("sloop_peer_read_p99_seconds", "p99 read latency of the peer's slowest core."),
-                health: gauge("sloop_peer_health", "0 if the peer is healthy, 1 if slow, 2 if unresponsive."),
-            }
-        })
-    }
-
-    /// Registers the counter of a token's requests.
-    pub fn token_requests(&self, name: &str) -> Counter {
-        let labels = [("core", self.core.clone()), ("token", name.to_owned())];
-        let help = "Completed requests, by token name.";
-        with_local_recorder(&self.recorder, || counter("sloop_token_requests_total", help, &labels))
-    }
-
-    fn register(core: &str, recorder: SharedRecorder) -> WorkerMetrics {
-        let labels = &[("core", core.to_owned())];
+        let core = Registrar::new(recorder).with("core", core);
         let operation = |kind: &str, outcome: &str| {
-            let labels = [("core", core.to_owned()), ("kind", kind.to_owned()), ("outcome", outcome.to_owned())];
-            counter(OPERATIONS, "Completed requests, by kind and outcome.", &labels)
+            core.with("kind", kind)
+                .with("outcome", outcome)
+                .counter(OPERATIONS, "Completed requests, by kind and outcome.")
         };
-        let seconds = |kind: &str| {
-            let help = "Latency of successful requests, by kind.";
-            let labels = [("core", core.to_owned()), ("kind", kind.to_owned())];
-            histogram(OPERATION_SECONDS, help, &labels)
-        };
+        let seconds =
+            |kind| core.with("kind", kind).histogram(OPERATION_SECONDS, "Latency of successful requests, by kind.");
         let deadline = |class: &str, outcome: &str| {
-            let labels = [("core", core.to_owned()), ("class", class.to_owned()), ("outcome", outcome.to_owned())];
-            counter("sloop_deadlines_total", "Requests by deadline class and outcome.", &labels)
+            let help = "Requests by deadline class and outcome.";
+            core.with("class", class).with("outcome", outcome).counter("sloop_deadlines_total", help)
         };
         let refusals = |cause: Refusal| {
-            let labels = [("core", core.to_owned()), ("cause", cause.label().to_owned())];
-            counter("sloop_refusals_total", "Requests of clients and peers refused as overloaded, by cause.", &labels)
+            let help = "Requests of clients and peers refused as overloaded, by cause.";
+            core.with("cause", cause.label()).counter("sloop_refusals_total", help)
         };
         let cross_core = |source: &str| {
-            let labels = [("core", core.to_owned()), ("source", source.to_owned())];
-            counter("sloop_cross_core_requests_total", "Requests relayed to another core of this node.", &labels)
+            let help = "Requests relayed to another core of this node.";
+            core.with("source", source).counter("sloop_cross_core_requests_total", help)
         };
-        let counter = |name, help| counter(name, help, labels);
-        let gauge = |name, help| gauge(name, help, labels);
-        let histogram = |name, help| histogram(name, help, labels);
+        let counter = |name, help| core.counter(name, help);
+        let gauge = |name, help| core.gauge(name, help);
+        let histogram = |name, help| core.histogram(name, help);
         WorkerMetrics {
             staleness_seconds: histogram(
                 "sloop_read_staleness_seconds",
@@ -276,12 +231,42 @@ impl WorkerMetrics {
             cross_core_peer_requests: cross_core("peer"),
             peer_round_trip_seconds: histogram("sloop_peer_round_trip_seconds", "Latency of requests to peers."),
             engine_gauges: ENGINE_GAUGES.map(|(name, help, _)| gauge(name, help)),
-            shard: ShardMetrics::register(core),
-            lag: LagMetrics::new(core, Arc::clone(&recorder)),
-            redis: RedisMetrics::new(core, Arc::clone(&recorder)),
-            core: core.to_owned(),
-            recorder,
+            shard: ShardMetrics::register(&core),
+            lag: LagMetrics::new(core.clone()),
+            redis: RedisMetrics::new(core.clone()),
+            core,
         }
+    }
+
+    /// Registers the metrics of a peer, or returns the existing ones.
+    pub fn peer(&self, name: &str) -> PeerMetrics {
+        let peer = self.core.with("peer", name);
+        let traffic = |(_, kind): (Traffic, &str)| {
+            let kind = peer.with("kind", kind);
+            TrafficMetrics {
+                requests: kind.counter(PEER_REQUESTS, "Requests sent to the peer, by purpose."),
+                sent_bytes: kind.counter(PEER_SENT_BYTES, "Request bytes sent to the peer."),
+                received_bytes: kind.counter(PEER_RECEIVED_BYTES, "Response bytes received from the peer."),
+            }
+        };
+        PeerMetrics {
+            traffic: TRAFFIC.map(traffic),
+            links: peer.gauge("sloop_peer_connections", "Open links to the peer, of two connections each."),
+            links_lost: peer.counter("sloop_peer_connections_lost_total", "Links to the peer that were lost."),
+            requests_in_flight: peer.gauge("sloop_peer_requests_in_flight", "Requests awaiting the peer's response."),
+            queued_bytes: peer.gauge("sloop_peer_queued_bytes", "Request bytes buffered for the peer."),
+            requests_not_sent: peer.counter(
+                "sloop_peer_requests_dropped_total",
+                "Requests to the peer dropped because the connection was down or full.",
+            ),
+            read_p99_seconds: peer.gauge("sloop_peer_read_p99_seconds", "p99 read latency of the peer's slowest core."),
+            health: peer.gauge("sloop_peer_health", "0 if the peer is healthy, 1 if slow, 2 if unresponsive."),
+        }
+    }
+
+    /// Registers the counter of a token's requests.
+    pub fn token_requests(&self, name: &str) -> Counter {
+        self.core.with("token", name).counter("sloop_token_requests_total", "Completed requests, by token name.")
     }
 
     /// Publishes the statistics of the storage engine.

@@ -14,7 +14,7 @@ use std::time::Duration;
 use sloop_control::acceptor::Acceptor;
 use sloop_control::cluster_snapshot::ClusterSnapshot;
 use sloop_control::descriptors::ConnectionLimits;
-use sloop_control::dialer::Dialer;
+use sloop_control::dialer;
 use sloop_control::frontend::Frontend;
 use sloop_control::gossip::Gossip;
 use sloop_control::http::server;
@@ -142,7 +142,6 @@ async fn run_control_thread(
     let data_dir = absolute(&config.data_dir)?;
     let ready = ready_line(&config, addresses, redis_port.as_ref(), &data_dir);
     let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(config.cores, limits.clients));
-    let (dialer, dial_requests) = (Dialer::new(&context), node.dial_requests.clone());
     let notify = Notifier::from_env();
     let mut membership = Gossip::start(gossip, context.clone(), membership_config)?;
     let binary = Listener::new(binary, limits.binary, &frontend)?;
@@ -194,7 +193,7 @@ async fn run_control_thread(
     };
     let rejection = tokio::select! {
         error = serving => return Err(error.into()),
-        () = dialer.serve(dial_requests, frontend.clone()) => {
+        () = dialer::serve(context.clone(), node.dial_requests.clone(), frontend.clone()) => {
             return Err(CliError::failure("all workers have exited unexpectedly"));
         }
         rejection = membership.run() => {
@@ -306,7 +305,6 @@ async fn start(
     let mut identity = startup::local_identity(&startup, Some(cluster));
     identity.boot_id = membership_config.boot.id;
     let (lsm, ring) = (node.lsm.clone(), node.ring);
-    let (store, scrubs) = (node.maintenance.health.clone(), node.maintenance.commands.clone());
     let context = NodeContext {
         name: config.name.as_str().into(),
         cluster,
@@ -321,7 +319,7 @@ async fn start(
         phase: gate.phase.subscribe(),
         metrics: Arc::clone(metrics),
         authenticator: reload.authenticator_sender.subscribe(),
-        identity: identity.clone(),
+        identity,
         peer_slots: PeerSlots::new(config.cores, budget, members.clone()),
         link_failures: LinkFailures::default(),
         messages,
@@ -332,25 +330,19 @@ async fn start(
         time_series: history,
         experiments: config.experiments.then(experiment_launcher),
         status: Arc::new(node.status_reader()),
-        store_health: store,
-        maintenance: scrubs,
+        store_health: node.maintenance.health.clone(),
+        maintenance: node.maintenance.commands.clone(),
         build_merkle_tree: Arc::new(move |range| merkle_snapshot::spawn_build(&lsm, ring, range)),
     };
     let gossip = gossip::GossipContext {
         socket,
-        identity,
         join,
         advertise,
-        cluster,
-        clock: node.clock,
-        workers: node.handle(),
-        heartbeats: Arc::clone(&node.heartbeats),
         notices: node.notices.clone(),
         messages: received,
         persist: Arc::new(move |durable| cluster_file::write(&data_dir, durable).map_err(|error| error.to_string())),
         admin_commands: admin_requests,
         is_empty: Arc::new(node.emptiness_reader()),
-        metrics: Arc::clone(metrics),
         snapshot: publish,
     };
     Ok(Started { node, binary, context, time_series, gossip, membership_config })

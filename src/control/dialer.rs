@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_runtime::net::dial::{DialRequest, Dialed};
-use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::handshake::ConnectionKind;
 use sloop_wire::ring::ShardMap;
 use sloop_wire::timeouts::{DIAL_TIMEOUT, MAX_RTT};
@@ -19,10 +18,8 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
 use super::frontend::Frontend;
-use super::handshake::{self, ConnectionError, LocalIdentity, with_timeout};
-use super::link_failures::LinkFailures;
+use super::handshake::{self, ConnectionError, with_timeout};
 use super::node::NodeContext;
-use super::peer_slots::PeerSlots;
 
 /// Maximum number of concurrent attempts per node, so that an unresponsive node does not delay dials to others.
 const MAX_DIALS: usize = 32;
@@ -30,76 +27,58 @@ const MAX_DIALS: usize = 32;
 /// Timeout for connecting: a round trip and one retransmission. A new attempt is faster than TCP's backoff.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1).saturating_add(MAX_RTT);
 
-/// Opens this node's outbound peer connections.
-#[derive(Clone)]
-pub struct Dialer {
-    workers: WorkerHandle,
-    identity: LocalIdentity,
-    slots: PeerSlots,
-    failures: LinkFailures,
+/// Serves dial requests until all workers have exited.
+pub async fn serve(context: NodeContext, dial_requests: flume::Receiver<DialRequest>, frontend: Frontend) {
+    let context = Arc::new(context);
+    let mut permits = BTreeMap::<NodeId, Arc<Semaphore>>::new();
+    while let Ok(request) = dial_requests.recv_async().await {
+        let node_permits = permits.entry(request.node).or_insert_with(|| Arc::new(Semaphore::new(MAX_DIALS)));
+        let thread = frontend.thread(request.from.index());
+        thread.spawn(handle_request(Arc::clone(&context), request, Arc::clone(node_permits)));
+    }
 }
 
-impl Dialer {
-    /// Creates a dialer that opens connections while the node's peer slots have room.
-    pub fn new(node: &NodeContext) -> Dialer {
-        Dialer {
-            workers: node.workers.clone(),
-            identity: node.identity.clone(),
-            slots: node.peer_slots.clone(),
-            failures: node.link_failures.clone(),
-        }
-    }
-
-    /// Serves dial requests until all workers have exited.
-    pub async fn serve(self, dial_requests: flume::Receiver<DialRequest>, frontend: Frontend) {
-        let mut permits = BTreeMap::<NodeId, Arc<Semaphore>>::new();
-        while let Ok(request) = dial_requests.recv_async().await {
-            let node_permits = permits.entry(request.node).or_insert_with(|| Arc::new(Semaphore::new(MAX_DIALS)));
-            let thread = frontend.thread(request.from.index());
-            thread.spawn(self.clone().handle_request(request, Arc::clone(node_permits)));
-        }
-    }
-
-    async fn handle_request(self, request: DialRequest, permits: Arc<Semaphore>) {
-        let attempt = async {
-            let _permit = permits.acquire().await;
-            tokio::try_join!(self.dial(&request), self.dial(&request))
-        };
-        let result = with_timeout(DIAL_TIMEOUT, attempt).await;
-        self.failures.record(request.node, request.from, result.as_ref().err());
-        let lanes = match result {
-            Ok(lanes) => Some(lanes.into()),
-            Err(error) => {
-                let DialRequest { node, address, core, failures, .. } = request;
-                if failures == 0 {
-                    tracing::info!(%node, %address, %core, reason = %error, "cannot reach a peer yet");
-                } else {
-                    tracing::debug!(%node, %address, %core, failures, reason = %error, "cannot reach a peer");
-                }
-                None
+async fn handle_request(context: Arc<NodeContext>, request: DialRequest, permits: Arc<Semaphore>) {
+    let attempt = async {
+        let _permit = permits.acquire().await;
+        tokio::try_join!(dial(&context, &request), dial(&context, &request))
+    };
+    let result = with_timeout(DIAL_TIMEOUT, attempt).await;
+    context.link_failures.record(request.node, request.from, result.as_ref().err());
+    let lanes = match result {
+        Ok(lanes) => Some(lanes.into()),
+        Err(error) => {
+            let DialRequest { node, address, core, failures, .. } = request;
+            if failures == 0 {
+                tracing::info!(%node, %address, %core, reason = %error, "cannot reach a peer yet");
+            } else {
+                tracing::debug!(%node, %address, %core, failures, reason = %error, "cannot reach a peer");
             }
-        };
-        // If the worker's mailbox is full, it will retry.
-        let _ = self.workers.complete_dial(&request, lanes);
-    }
-
-    /// Opens one of the two connections of a link.
-    async fn dial(&self, request: &DialRequest) -> Result<Dialed, ConnectionError> {
-        let slot =
-            self.slots.take(request.node, ConnectionKind::Peer, request.from).map_err(ConnectionError::NotAdmitted)?;
-        let socket = with_timeout(CONNECT_TIMEOUT, TcpStream::connect(request.address)).await?;
-        let mut buffer = BytesMut::new();
-        let purpose = (ConnectionKind::Peer, Some(request.core));
-        let (socket, welcome) =
-            handshake::dial(socket, &mut buffer, purpose, Some(request.node), &self.identity).await?;
-        let cores = ShardMap { count: welcome.cores, salt: welcome.salt };
-        if (welcome.core, cores) != (request.core, request.cores) {
-            return Err(ConnectionError::UnexpectedShard { actual: welcome.core, cores });
+            None
         }
-        let (socket, tls) = socket.into_parts();
-        let max_in_flight = welcome.limits.in_flight;
-        Ok(Dialed { socket: socket.into_std()?, tls, leftover: buffer.freeze(), max_in_flight, slot })
+    };
+    // If the worker's mailbox is full, it will retry.
+    let _ = context.workers.complete_dial(&request, lanes);
+}
+
+/// Opens one of the two connections of a link.
+async fn dial(context: &NodeContext, request: &DialRequest) -> Result<Dialed, ConnectionError> {
+    let slot = context
+        .peer_slots
+        .take(request.node, ConnectionKind::Peer, request.from)
+        .map_err(ConnectionError::NotAdmitted)?;
+    let socket = with_timeout(CONNECT_TIMEOUT, TcpStream::connect(request.address)).await?;
+    let mut buffer = BytesMut::new();
+    let purpose = (ConnectionKind::Peer, Some(request.core));
+    let (socket, welcome) =
+        handshake::dial(socket, &mut buffer, purpose, Some(request.node), &context.identity).await?;
+    let cores = ShardMap { count: welcome.cores, salt: welcome.salt };
+    if (welcome.core, cores) != (request.core, request.cores) {
+        return Err(ConnectionError::UnexpectedShard { actual: welcome.core, cores });
     }
+    let (socket, tls) = socket.into_parts();
+    let max_in_flight = welcome.limits.in_flight;
+    Ok(Dialed { socket: socket.into_std()?, tls, leftover: buffer.freeze(), max_in_flight, slot })
 }
 
 #[cfg(test)]
@@ -115,6 +94,7 @@ mod tests {
     use sloop_runtime::net::slots::ConnectionSlots;
     use sloop_runtime::node as runtime;
     use sloop_runtime::node::config::NodeConfig;
+    use sloop_runtime::worker::handle::WorkerHandle;
     use sloop_runtime::worker::mailbox::ControlMessage;
     use sloop_wire::ring::Ring;
     use sloop_wire::types::{ClusterId, CoreId};
@@ -125,6 +105,7 @@ mod tests {
     use super::*;
     use crate::acceptor::Acceptor;
     use crate::cluster_snapshot::ClusterSnapshot;
+    use crate::handshake::LocalIdentity;
     use crate::listener::Listener;
     use crate::metrics::Metrics;
     use crate::testing;
@@ -168,7 +149,7 @@ mod tests {
                 peer_slots: testing::peer_slots(local_slots),
                 ..remote.clone()
             };
-            tokio::spawn(Dialer::new(&local).serve(requests, Frontend::current()));
+            tokio::spawn(serve(local.clone(), requests, Frontend::current()));
             Pair { dial_requests, mailbox, remote, address, accepted }
         }
 
@@ -290,12 +271,11 @@ mod tests {
                 ..testing::node(None).0
             };
             let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(2, 8));
-            let dialer = Dialer::new(&context);
             let dial_requests = node.dial_requests.clone();
             let serving = tokio::spawn(async move {
                 tokio::join!(
                     acceptor.serve(Listener::unlimited(listener)),
-                    dialer.serve(dial_requests, Frontend::current())
+                    serve(context, dial_requests, Frontend::current())
                 );
             });
             FullNode { node, metrics, serving }

@@ -16,10 +16,7 @@ use sloop_replication::membership::{
     MembershipEvent, NodeRejection, PersistedState, PlannedLoad, Transport,
 };
 use sloop_replication::ring::{Liveness, View};
-use sloop_runtime::clock::Clock;
 use sloop_runtime::entropy;
-use sloop_runtime::metrics::heartbeat::Heartbeats;
-use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_runtime::worker::mailbox::Notice;
 use sloop_wire::types::{ClusterId, Instant, NodeId};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -32,7 +29,6 @@ use super::handshake::{ConnectionError, LocalIdentity};
 use super::http::check_joins;
 use super::listener::{BindError, bind_error};
 use super::member_rpc::{CommandResult, MemberMessage, PendingCommand, TcpGossip, exchange};
-use super::metrics::Metrics;
 use super::node::NodeContext;
 
 /// Maximum number of packets read per event loop iteration.
@@ -56,23 +52,16 @@ pub(crate) type IsEmptyFn = Arc<dyn Fn() -> Option<bool> + Send + Sync>;
 /// The sockets, channels and callbacks that the gossip task needs.
 pub struct GossipContext {
     pub socket: UdpSocket,
-    pub identity: LocalIdentity,
     /// Resolves the seed names in the `join` setting.
     pub join: Resolver,
     /// Resolves this node's advertised name, if it has one.
     pub advertise: Resolver,
-    pub cluster: ClusterId,
-    /// The workers' clock. Cluster time is published as an offset from it.
-    pub clock: Clock,
-    pub workers: WorkerHandle,
-    pub heartbeats: Arc<Heartbeats>,
     pub notices: flume::Receiver<Notice>,
     /// Messages that other members sent over TCP.
     pub messages: mpsc::Receiver<MemberMessage>,
     pub persist: PersistFn,
     pub admin_commands: mpsc::Receiver<PendingCommand>,
     pub is_empty: IsEmptyFn,
-    pub metrics: Arc<Metrics>,
     /// Publishes the latest view and member table.
     pub snapshot: watch::Sender<ClusterSnapshot>,
 }
@@ -85,7 +74,6 @@ pub struct Gossip {
     join_rejection: watch::Sender<Option<String>>,
     socket: tokio::net::UdpSocket,
     tcp_gossip: TcpGossip,
-    clock: Clock,
     membership: Membership,
     /// Slow operations in progress. The result of each is an input to the state machine.
     tasks: JoinSet<Input>,
@@ -107,16 +95,15 @@ impl Gossip {
     pub fn start(context: GossipContext, node: NodeContext, config: MembershipConfig) -> io::Result<Gossip> {
         context.socket.set_nonblocking(true)?;
         let socket = tokio::net::UdpSocket::from_std(context.socket.try_clone()?)?;
-        let clock = context.clock;
+        let clock = node.clock;
         let mut effects = Vec::new();
         let membership = Membership::new(clock.now(), config, &mut effects);
         let mut gossip = Gossip {
-            tcp_gossip: TcpGossip::new(context.identity.clone()),
+            tcp_gossip: TcpGossip::new(node.identity.clone()),
             context,
             node,
             join_rejection: watch::Sender::default(),
             socket,
-            clock,
             membership,
             tasks: JoinSet::new(),
             pending_requests: BTreeMap::new(),
@@ -141,7 +128,7 @@ impl Gossip {
             }
             self.run_housekeeping();
             let deadline = self.membership.next_deadline();
-            let now = self.clock.instant();
+            let now = self.node.clock.instant();
             let wait = deadline.map_or(DATA_CHECK_INTERVAL, |deadline| deadline.since(now)).min(DATA_CHECK_INTERVAL);
             let wait = if self.unpublished_view.is_some() { wait.min(RETRY_DELAY) } else { wait };
             tokio::select! {
@@ -179,7 +166,7 @@ impl Gossip {
                 }),
                 () = sleep(wait) => {}
             }
-            if self.membership.next_deadline().is_some_and(|deadline| deadline <= self.clock.instant()) {
+            if self.membership.next_deadline().is_some_and(|deadline| deadline <= self.node.clock.instant()) {
                 self.handle(Input::Tick);
             }
         }
@@ -203,14 +190,14 @@ impl Gossip {
 
     /// Handles a packet. `from` is its UDP source address, or `None` if it arrived over TCP.
     fn on_packet(&mut self, from: Option<SocketAddr>, bytes: &[u8]) {
-        let decoded = decode_packet(self.context.cluster, bytes, &self.context.identity.secret.borrow());
-        self.context.metrics.record_gossip_packet(decoded.as_ref().map(|_| ()).map_err(|reason| *reason));
+        let decoded = decode_packet(self.node.cluster, bytes, &self.node.identity.secret.borrow());
+        self.node.metrics.record_gossip_packet(decoded.as_ref().map(|_| ()).map_err(|reason| *reason));
         match decoded {
             Ok(packet) => {
                 let transport = if from.is_some() { Transport::Udp } else { Transport::Tcp };
                 let sender = packet.sender;
                 // Over TCP, the sender's address comes from the packet itself.
-                if let Some(from) = from.or_else(|| packet.sender_address(self.context.identity.node)) {
+                if let Some(from) = from.or_else(|| packet.sender_address(self.node.identity.node)) {
                     self.handle(Input::Packet { from, transport, packet });
                 }
                 self.publish_clock_offset(sender);
@@ -227,7 +214,7 @@ impl Gossip {
         let Some(offset) = self.membership.clocks().offset(node) else { return };
         self.context.snapshot.send_if_modified(|snapshot| {
             if let Some(member) = snapshot.view.as_ref().and_then(|view| view.member(node)) {
-                self.context.metrics.set_clock_offset(&member.name, offset.ms);
+                self.node.metrics.set_clock_offset(&member.name, offset.ms);
                 snapshot.clock_offsets.insert(node, offset);
             }
             // A new clock offset is not worth waking the receivers.
@@ -238,16 +225,16 @@ impl Gossip {
     /// Returns a reason to stop if a packet shows that this node bootstrapped its own cluster while already a member of
     /// another.
     fn detect_second_cluster(&self, bytes: &[u8]) -> Option<NodeRejection> {
-        let me = self.context.identity.node;
+        let me = self.node.identity.node;
         let members = self.membership.members();
         if members.len() != 1 {
             return None;
         }
         let name = members.get(me)?.name.to_string();
         let theirs = cluster_of(bytes)?;
-        let packet = decode_packet(theirs, bytes, &self.context.identity.secret.borrow()).ok()?;
+        let packet = decode_packet(theirs, bytes, &self.node.identity.secret.borrow()).ok()?;
         packet.sender_address(me)?;
-        Some(NodeRejection::SecondCluster { name, ours: self.context.cluster, theirs })
+        Some(NodeRejection::SecondCluster { name, ours: self.node.cluster, theirs })
     }
 
     fn on_request(&mut self, from: NodeId, request: Box<ClusterState>, responder: oneshot::Sender<Box<ClusterState>>) {
@@ -259,7 +246,7 @@ impl Gossip {
 
     fn handle(&mut self, input: Input) {
         let mut effects = Vec::new();
-        self.membership.handle(self.clock.now(), input, &mut effects);
+        self.membership.handle(self.node.clock.now(), input, &mut effects);
         self.execute(effects);
     }
 
@@ -268,8 +255,7 @@ impl Gossip {
             match effect {
                 Effect::Send { to, transport, packet } => {
                     let nonce = entropy::random_bytes();
-                    let bytes =
-                        encode_packet(self.context.cluster, &packet, &self.context.identity.secret.borrow(), &nonce);
+                    let bytes = encode_packet(self.node.cluster, &packet, &self.node.identity.secret.borrow(), &nonce);
                     match transport {
                         // A failed send is just a lost packet.
                         Transport::Udp => drop(self.socket.try_send_to(&bytes, to)),
@@ -277,7 +263,7 @@ impl Gossip {
                     }
                 }
                 Effect::Exchange { id, to, address, request } => {
-                    let identity = self.context.identity.clone();
+                    let identity = self.node.identity.clone();
                     self.tasks.spawn(async move {
                         let result = exchange(&identity, to, address, &request).await.map_err(|error| {
                             tracing::debug!(%address, %error, "push-pull exchange failed");
@@ -319,7 +305,7 @@ impl Gossip {
                 Effect::Stop(rejection) => self.stop_reason = Some(rejection),
                 Effect::Event(event) => {
                     if matches!(event, MembershipEvent::Rollback { .. }) {
-                        self.context.metrics.member_rollbacks.increment(1);
+                        self.node.metrics.member_rollbacks.increment(1);
                     }
                     log_event(event);
                 }
@@ -343,7 +329,7 @@ impl Gossip {
 
     /// Starts checking whether the node holds data, if membership needs to know and a check is due.
     fn start_data_check(&mut self) {
-        let now = self.clock.instant();
+        let now = self.node.clock.instant();
         if self.is_checking_data
             || now < self.last_data_check + DATA_CHECK_INTERVAL
             || !self.membership.needs_data_report()
@@ -368,13 +354,13 @@ impl Gossip {
     /// Resolves the seed names again while a member is down. If this node's own address has changed, announces the new
     /// one.
     fn refresh_dns(&mut self) {
-        let now = self.clock.instant();
+        let now = self.node.clock.instant();
         if now < self.last_dns_refresh + DNS_REFRESH_INTERVAL || !self.membership.has_down_member() {
             return;
         }
         self.last_dns_refresh = now;
         self.handle(Input::Seeds(self.context.join.addresses()));
-        let current = self.membership.members().get(self.context.identity.node).map(|member| member.boot.address);
+        let current = self.membership.members().get(self.node.identity.node).map(|member| member.boot.address);
         let moved = current
             .and_then(|current| self.context.advertise.pick_address(current).filter(|address| *address != current));
         if let Some(address) = moved {
@@ -386,7 +372,7 @@ impl Gossip {
     }
 
     fn on_view(&mut self, view: Arc<View>) {
-        self.context.metrics.record_view(&view);
+        self.node.metrics.record_view(&view);
         let is_alive = |node| view.member(node).is_some_and(|member| member.liveness != Liveness::Down);
         self.context.snapshot.send_modify(|snapshot| snapshot.clock_offsets.retain(|node, _| is_alive(*node)));
         self.unpublished_view = Some(view);
@@ -394,13 +380,13 @@ impl Gossip {
 
     /// Does the periodic work of each event loop iteration, such as publishing the latest view to the workers.
     fn run_housekeeping(&mut self) {
-        if self.context.heartbeats.take_wal_activity() {
+        if self.node.heartbeats.take_wal_activity() {
             self.handle(Input::Appended);
         }
         self.start_data_check();
         self.refresh_dns();
         if let Some(view) = self.unpublished_view.take() {
-            match self.context.workers.publish_view(&view) {
+            match self.node.workers.publish_view(&view) {
                 Ok(()) => self.context.snapshot.send_modify(|snapshot| snapshot.view = Some(view)),
                 Err(_full) => self.unpublished_view = Some(view),
             }

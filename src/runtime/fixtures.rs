@@ -3,7 +3,6 @@
 use std::io::{Read, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::ops::RangeInclusive;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -117,7 +116,7 @@ impl TestWorker {
             notices: notice,
         };
         TestWorker {
-            worker: Worker::new(parts, Rc::default(), Rc::default()),
+            worker: Worker::new(parts),
             connections: Connections::new(Poller::new(&Notifier::new().unwrap()).unwrap(), authenticator, bytes),
             is_ticking: false,
             other,

@@ -63,8 +63,6 @@ pub struct ScrubProgress {
     pub bytes: u64,
     /// Number of files that do not match their checksums.
     pub corrupt_files: usize,
-    /// Number of partitions with unreadable keys.
-    pub unreadable_partitions: usize,
     /// Partitions whose Merkle tree did not match their data.
     pub merkle_mismatches: BTreeSet<Partition>,
 }
@@ -156,9 +154,8 @@ impl Scrub {
         let progress = &mut self.progress;
         progress.bytes += result.bytes();
         match &result {
-            ScrubResult::Healthy(_) => {}
+            ScrubResult::Healthy(_) | ScrubResult::Unreadable(..) => {}
             ScrubResult::CorruptFile { .. } => progress.corrupt_files += 1,
-            ScrubResult::Unreadable(..) => progress.unreadable_partitions += 1,
             ScrubResult::MerkleMismatch(partition, _) => _ = progress.merkle_mismatches.insert(*partition),
         }
         result

@@ -35,7 +35,7 @@ const MAX_REQUEST_BYTES: u64 = 32 * MIB;
 const FLUSH_WAL_BYTES: u64 = 64 * MIB;
 
 /// Maximum size of a WAL segment. The WAL has up to two more segments than it needs, so larger ones waste disk space.
-const MAX_SEGMENT_BYTES: u64 = 16 * MIB;
+pub(super) const MAX_SEGMENT_BYTES: u64 = 16 * MIB;
 
 /// Memory that a node needs whatever its settings: code, thread stacks, Merkle trees and compaction buffers.
 const FIXED_BYTES: u64 = 16 * MIB;
@@ -60,10 +60,6 @@ pub struct MemoryBudget {
     pub max_memtable_bytes: u64,
     /// Writes are rejected when the WAL queue reaches this size.
     pub max_queue_bytes: u64,
-    /// WAL size at which a flush starts.
-    pub max_log_bytes: u64,
-    /// Size of a WAL segment. Recovery reads one segment at a time.
-    pub max_segment_bytes: u64,
     /// Size of the memtable, including cached keys.
     pub cache_bytes: u64,
     /// Size of fjall's block cache, for the whole node.
@@ -111,8 +107,6 @@ impl MemoryBudget {
             flush_bytes,
             max_memtable_bytes,
             max_queue_bytes: flush_bytes.min(MAX_QUEUE_BYTES),
-            max_log_bytes: FLUSH_WAL_BYTES,
-            max_segment_bytes: MAX_SEGMENT_BYTES,
             cache_bytes: per_core * 55 / 100,
             block_cache_bytes: (bytes - LARGE_VALUE_BYTES) / 5,
             max_request_bytes: (per_core / 10).min(MAX_REQUEST_BYTES) as usize,
@@ -130,7 +124,7 @@ impl MemoryBudget {
             cache_bytes: self.cache_bytes,
             flush_bytes: self.flush_bytes,
             flush_age: MAX_FLUSH_AGE,
-            max_log_bytes: self.max_log_bytes,
+            max_log_bytes: FLUSH_WAL_BYTES,
             min_large_set_bytes: MIN_LARGE_SET_BYTES,
             dedup_capacity: self.max_dedup_operations,
             retry_delay: Duration::from_secs(1),
@@ -140,7 +134,7 @@ impl MemoryBudget {
                 id: log,
                 max_write_bytes: 1024 * 1024,
                 min_segment_bytes: FIRST_SEGMENT_BYTES,
-                max_segment_bytes: self.max_segment_bytes,
+                max_segment_bytes: MAX_SEGMENT_BYTES,
                 retry_delay: Duration::from_secs(1),
             },
         }
@@ -163,7 +157,7 @@ mod tests {
                 "some of the cache is always left for hot keys"
             );
             assert!(memory.flush_bytes <= memory.max_memtable_bytes / 2, "one flush fills while another is written");
-            let replay = memory.max_segment_bytes + 2 * memory.flush_bytes + memory.block_cache_bytes;
+            let replay = MAX_SEGMENT_BYTES + 2 * memory.flush_bytes + memory.block_cache_bytes;
             assert!(replay < bytes, "recovery holds a segment, plus one batch as records and as a flush");
         }
     }

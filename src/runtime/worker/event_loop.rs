@@ -94,11 +94,7 @@ struct EventLoop<B> {
     worker: Rc<RefCell<Worker>>,
     connections: Rc<RefCell<Connections>>,
     heartbeats: Arc<Heartbeats>,
-    /// Raised when there may be records to write to the WAL, or segments to delete.
-    wal_signal: Rc<Signal>,
     wal_pause: Rc<Pause>,
-    /// Raised when a segment is needed.
-    segment_signal: Rc<Signal>,
 }
 
 /// A timer that the event loop fires.
@@ -111,19 +107,15 @@ struct Pause {
 /// Runs a worker until the node shuts down. Returns the state that the next boot needs in order to reuse the worker's
 /// actor id.
 pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poller) -> ShutdownState {
-    let wal_signal = Rc::new(Signal::default());
-    let segment_signal = Rc::new(Signal::default());
     // Incoming requests may use as much memory as outgoing responses.
     let connections = Connections::new(poller, setup.authenticator, setup.parts.max_response_bytes);
     let this = EventLoop {
         backend,
         id: setup.parts.id,
-        worker: Rc::new(RefCell::new(Worker::new(setup.parts, Rc::clone(&wal_signal), Rc::clone(&segment_signal)))),
+        worker: Rc::new(RefCell::new(Worker::new(setup.parts))),
         connections: Rc::new(RefCell::new(connections)),
         heartbeats: setup.heartbeats,
-        wal_signal,
         wal_pause: Rc::default(),
-        segment_signal,
     };
     this.heartbeats.record_heartbeat(this.id);
     let mut tasks = Tasks::new(Arc::clone(&setup.inbox.notifier));
@@ -315,6 +307,7 @@ impl<B: Backend> EventLoop<B> {
     /// records. Segments are opened with `O_DSYNC`, so a write includes its fsync. The responses for one write are sent
     /// while the disk is busy with the next. An idle writer deletes the segments that the WAL no longer needs.
     async fn run_wal_writer(self, mut writer: WalWriter<B>, disk_delay: Option<PathBuf>) {
+        let wal_signal = Rc::clone(&self.worker.borrow().wal_signal);
         loop {
             let delay = self.worker.borrow_mut().engine().write_delay();
             if !delay.is_zero() {
@@ -336,7 +329,7 @@ impl<B: Backend> EventLoop<B> {
                             tracing::warn!(core = %self.id, %error, "cannot delete a spare WAL segment");
                         }
                     }
-                    None => self.wal_signal.wait().await,
+                    None => wal_signal.wait().await,
                 }
                 continue;
             };
@@ -370,11 +363,12 @@ impl<B: Backend> EventLoop<B> {
     }
 
     async fn run_segment_allocator(self, wal_dir: PathBuf, last_segment: Arc<AtomicU32>) {
+        let segment_signal = Rc::clone(&self.worker.borrow().segment_signal);
         loop {
             let now = self.worker().instant();
             let request = self.worker.borrow_mut().engine().next_segment(now);
             let Some(request) = request else {
-                self.segment_signal.wait().await;
+                segment_signal.wait().await;
                 continue;
             };
             let id = SegmentId(last_segment.fetch_add(1, Ordering::Relaxed) + 1);

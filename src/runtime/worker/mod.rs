@@ -139,7 +139,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    pub fn new(parts: WorkerParts, wal_signal: Rc<Signal>, segment_signal: Rc<Signal>) -> Worker {
+    pub fn new(parts: WorkerParts) -> Worker {
         let links =
             LinkPool::new(parts.id, parts.dial_requests.clone(), parts.max_peer_request_bytes, entropy::random_u64());
         let mut worker = Worker {
@@ -148,8 +148,8 @@ impl Worker {
             response_memory: FairShare::new(parts.max_response_bytes),
             resident_memory: ResidentMemory::new(parts.resident_bytes),
             parts,
-            wal_signal,
-            segment_signal,
+            wal_signal: Rc::default(),
+            segment_signal: Rc::default(),
             effects: Effects::new(),
             requests: InFlightRequests::default(),
             inbound_peers: InboundPeers::default(),

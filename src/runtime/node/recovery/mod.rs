@@ -25,7 +25,7 @@ use sloop_wire::types::{ActorId, CoreId, Key, NodeId, WallTime};
 
 use self::corruption::{open_store, read_acceptors, read_merkle_trees, skip_reused_segments, suspend};
 use super::config::{Mismatch, NodeConfig, StartError};
-use super::memory::{FIRST_SEGMENT_BYTES, MemoryBudget};
+use super::memory::{FIRST_SEGMENT_BYTES, MAX_SEGMENT_BYTES, MemoryBudget};
 use crate::data_dir::corruption::Corruption;
 use crate::data_dir::{Boot, DataDir};
 use crate::entropy;
@@ -102,7 +102,7 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     let mut closing = Flush::default();
     closing.close_logs_before(data_dir.identity.boot_count);
     lsm.write_flush(&closing)?;
-    trim_spares(&data_dir.wal_dir(), &mut scan.spares, config.cores, memory.max_segment_bytes)?;
+    trim_spares(&data_dir.wal_dir(), &mut scan.spares, config.cores, MAX_SEGMENT_BYTES)?;
     let lsm = lsm.with_reserve(ballast);
     Ok(Recovered { data_dir, lsm, corruption, metadata, ring, actors, spares: scan.spares, last_segment: scan.last })
 }

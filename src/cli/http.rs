@@ -50,7 +50,12 @@ impl AdminClient {
     }
 
     /// Sends a GET request, or a POST request with this body.
-    async fn send(&self, path: &str, body: Option<String>, timeout: Duration) -> Result<HttpResponse, CliError> {
+    pub(super) async fn send(
+        &self,
+        path: &str,
+        body: Option<String>,
+        timeout: Duration,
+    ) -> Result<HttpResponse, CliError> {
         let exchange = async {
             let endpoint = self.endpoint(self.resolve(timeout).await?);
             let request = if body.is_some() { Request::post(path) } else { Request::get(path) };
@@ -85,14 +90,9 @@ impl AdminClient {
         format!("{scheme}://{}", self.address)
     }
 
-    /// Sends a GET request, and returns the response whatever its status.
-    pub(super) async fn get_response(&self, path: &str, timeout: Duration) -> Result<HttpResponse, CliError> {
-        self.send(path, None, timeout).await
-    }
-
     /// Sends a GET request, and returns the body of a successful response.
     pub(super) async fn get_json(&self, path: &str) -> Result<Json, CliError> {
-        self.parse(&self.get_response(path, GET_TIMEOUT).await?)
+        self.parse(&self.send(path, None, GET_TIMEOUT).await?)
     }
 
     /// Sends a GET request, and converts a successful response with [`printable`].

@@ -88,19 +88,11 @@ impl Command {
             Command::Serve(serve) => serve::run(*serve),
             Command::Config(config) => config.run(),
             Command::Token(token) => token.run(),
-            Command::Put(WithGlobalArgs { options, command }) => {
-                data::run_write(options, |client| command.execute(client))
-            }
+            Command::Put(args) => data::run_write(args, data::Put::execute),
             Command::Get(WithGlobalArgs { options, command }) => command.run(options),
-            Command::Del(WithGlobalArgs { options, command }) => {
-                data::run_write(options, |client| command.execute(client))
-            }
-            Command::Touch(WithGlobalArgs { options, command }) => {
-                data::run_write(options, |client| command.execute(client))
-            }
-            Command::Add(WithGlobalArgs { options, command }) => {
-                data::run_write(options, |client| command.execute(client))
-            }
+            Command::Del(args) => data::run_write(args, data::Del::execute),
+            Command::Touch(args) => data::run_write(args, data::Touch::execute),
+            Command::Add(args) => data::run_write(args, data::Add::execute),
             Command::Lock(WithGlobalArgs { options, command }) => return command.run(&options),
             Command::Siblings(WithGlobalArgs { options, command }) => {
                 data::run(options, |client| command.execute(client))

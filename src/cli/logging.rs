@@ -128,14 +128,6 @@ impl DroppedLines {
     }
 }
 
-impl LogQueue {
-    fn send(&self, line: Line) {
-        if self.queue.try_send(line).is_err() {
-            self.lost.count();
-        }
-    }
-}
-
 fn filter(level: &str) -> Targets {
     level.parse().expect("the configuration has validated the level")
 }
@@ -196,7 +188,9 @@ impl Write for EventWriter<'_> {
         let lines: Vec<String> = text.trim_ascii_end().split(|byte| *byte == b'\n').map(escape).collect();
         let event = (lines.join("\n    ") + "\n").into_bytes();
         let logged = if self.lines.is_journald { with_syslog_priority(&event, self.level) } else { event };
-        self.lines.send(Line::Logged(logged));
+        if self.lines.queue.try_send(Line::Logged(logged)).is_err() {
+            self.lines.lost.count();
+        }
         Ok(text.len())
     }
 

@@ -82,7 +82,7 @@ pub(super) async fn poll_cluster(
     api: &AdminClient,
     timeout: Duration,
 ) -> Result<Result<ClusterStatus, CliError>, CliError> {
-    let response = match api.get_response("/admin/cluster", timeout).await {
+    let response = match api.send("/admin/cluster", None, timeout).await {
         Ok(response) => response,
         Err(error) => return Ok(Err(error)),
     };

@@ -18,14 +18,14 @@ use sloop_replication::membership::{
 use sloop_replication::ring::{Liveness, View};
 use sloop_runtime::entropy;
 use sloop_runtime::worker::mailbox::Notice;
-use sloop_wire::types::{ClusterId, Instant, NodeId};
+use sloop_wire::types::{Instant, NodeId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
 use super::cluster_snapshot::ClusterSnapshot;
 use super::dns::Resolver;
-use super::handshake::{ConnectionError, LocalIdentity};
+use super::handshake::ConnectionError;
 use super::http::check_joins;
 use super::listener::{BindError, bind_error};
 use super::member_rpc::{CommandResult, MemberMessage, PendingCommand, TcpGossip, exchange};

@@ -112,15 +112,9 @@ pub(super) fn query_nodes(
 ) -> JoinSet<(SocketAddr, Result<ClusterState, ConnectionError>)> {
     let task = |address| {
         let identity = identity.clone();
-        async move { (address, query_node(&identity, address).await) }
+        async move { (address, exchange(&identity, None, address, &ClusterState::default()).await.map(|state| *state)) }
     };
     addresses.into_iter().map(task).collect()
-}
-
-async fn query_node(identity: &LocalIdentity, address: SocketAddr) -> Result<ClusterState, ConnectionError> {
-    let request = ClusterState::default();
-    let state = exchange(identity, None, address, &request).await?;
-    Ok(*state)
 }
 
 /// Passes an authenticated node's request to the gossip task, and sends back the response.

@@ -9,7 +9,7 @@ use sloop_client::{Client, ClientConfig, Error, Key, ServerError};
 use sloop_wire::message::describe_failed_write;
 
 use crate::command::{CliError, CommandOutput, block_on, print_stderr};
-use crate::options::{ClientArgs, TOKEN_HINT, connect_error, parse_duration_arg, token};
+use crate::options::{ClientArgs, TOKEN_HINT, WithGlobalArgs, connect_error, parse_duration_arg, token};
 use crate::terminal;
 
 /// The result of a command.
@@ -38,15 +38,15 @@ pub(crate) fn run<F: Future<Output = Result<CommandResult, CliError>>>(
 }
 
 /// Like [`run`], for a command that writes.
-pub(crate) fn run_write<F: Future<Output = Result<CommandResult, CliError>>>(
-    node: ClientArgs,
-    command: impl FnOnce(Client) -> F,
+pub(crate) fn run_write<C, F: Future<Output = Result<CommandResult, CliError>>>(
+    WithGlobalArgs { options, command }: WithGlobalArgs<ClientArgs, C>,
+    execute: impl FnOnce(C, Client) -> F,
 ) -> Result<CommandOutput, CliError> {
     let explain = |error| {
         let error = explain_connect_error(error);
         CliError { message: describe_failed_write(&error.message, false), ..error }
     };
-    connect_and_run(&node, explain, command)
+    connect_and_run(&options, explain, |client| execute(command, client))
 }
 
 fn connect_and_run<F: Future<Output = Result<CommandResult, CliError>>>(

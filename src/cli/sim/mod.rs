@@ -19,11 +19,11 @@ impl Sim {
     pub(crate) fn run(self) -> Result<CommandOutput, CliError> {
         let setup = self.setup()?;
         pool::capture_panics();
-        if self.trace { trace(&setup.config) } else { self.sweep(&setup, &setup.config) }
+        if self.trace { trace(&setup.config) } else { self.sweep(&setup) }
     }
 
-    fn sweep(&self, setup: &Setup, config: &SweepConfig) -> Result<CommandOutput, CliError> {
-        if setup.is_random_start {
+    fn sweep(&self, Setup { is_random_start, config }: &Setup) -> Result<CommandOutput, CliError> {
+        if *is_random_start {
             print_stderr(&format!("the first seed is {}", config.from));
         }
         let mut totals = Totals::default();

@@ -52,7 +52,7 @@ impl FromRequestParts<Arc<AppState>> for AuthorizedRequest {
 /// The authenticated sender of a request.
 #[derive(Clone, Debug)]
 pub(super) struct Requester {
-    access: Arc<Access>,
+    pub(super) access: Arc<Access>,
     address: SocketAddr,
     socket: ClientSocket,
 }
@@ -71,16 +71,6 @@ pub(super) enum Policy {
 }
 
 impl Requester {
-    /// Checks that the requester's access token permits a key-value request.
-    pub(super) fn check(&self, request: &KeyRequest) -> Result<(), ServerError> {
-        self.access.check(request)
-    }
-
-    /// Checks that the requester's access token may write a key. Handlers call this before they read the body.
-    pub(super) fn check_write(&self, key: &Key) -> Result<(), ServerError> {
-        self.access.check_write(key)
-    }
-
     pub(super) fn client(&self) -> HttpClient {
         HttpClient { address: self.address, access: Arc::clone(&self.access) }
     }
@@ -88,11 +78,6 @@ impl Requester {
     /// Returns the requester's share of a resource.
     pub(super) fn budget(&self, limiter: &Limiter) -> Budget {
         Budget::new(limiter, self.access.tenant())
-    }
-
-    /// Returns whether the requester may see all keys with this prefix in reports, such as the list of hot keys.
-    pub(super) fn may_see_prefix(&self, prefix: &[u8]) -> bool {
-        self.access.may_reveal(prefix)
     }
 
     /// Writes an admin command, its sender and its outcome to the audit log.
@@ -190,7 +175,7 @@ impl AppState {
     /// Sends a key-value request to its shard, if the requester's access token permits it. A write is not sent if its
     /// client has given up, and that of a linearizable key is withdrawn if the client does so later.
     pub(super) async fn request(&self, requester: &Requester, mut request: KeyRequest) -> Outcome {
-        requester.check(&request)?;
+        requester.access.check(&request)?;
         if request.is_write() {
             requester.socket.check(&request)?;
             request.add_age(requester.socket.lock().client_status.waited());

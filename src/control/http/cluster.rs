@@ -45,7 +45,7 @@ pub(super) async fn layout(AuthorizedRequest { state, uri, .. }: AuthorizedReque
     let partitions = (0..layout.partitions()).map(Partition);
     Ok(response::json(&PartitionMap {
         number: layout.id().number,
-        nodes: layout.nodes().iter().map(|node| member_name(&view, node.id)).collect(),
+        nodes: layout.nodes().iter().map(|node| view.node_name(node.id)).collect(),
         replicas: partitions.map(|partition| layout.replicas(partition).map(index).collect()).collect(),
     }))
 }
@@ -71,11 +71,6 @@ pub(super) async fn ring(AuthorizedRequest { state, uri, .. }: AuthorizedRequest
         replicas: view.layout.replicas(partition).filter_map(locate).collect(),
         fallbacks: view.fallbacks(partition).into_iter().filter_map(locate).collect(),
     }))
-}
-
-/// Returns the name of a member, or its ID if the view does not have it.
-pub(super) fn member_name(view: &View, node: NodeId) -> String {
-    view.member(node).map_or_else(|| node.to_string(), |member| member.name.to_string())
 }
 
 /// Combines this node's view with the statistics that the members have reported.

@@ -45,7 +45,7 @@ const TAG_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) async fn local(AuthorizedRequest { state, requester, uri, .. }: AuthorizedRequest) -> Result {
     request::require_empty_query(&uri)?;
     let view = state.view()?;
-    Ok(response::json(&local_hotspots(&state.node, &view, |key| requester.may_see_prefix(key)).await?))
+    Ok(response::json(&local_hotspots(&state.node, &view, |key| requester.access.may_reveal(key)).await?))
 }
 
 /// Reports the hotspots of the cluster.
@@ -57,7 +57,7 @@ pub(super) async fn cluster(AuthorizedRequest { state, requester, uri, .. }: Aut
     let (nodes, unresponsive) = sort_by_name(&view, responses, |node| &node.name);
     let rates = nodes.iter().flat_map(|node| &node.hot_keys);
     let rates = rates.filter_map(|hot| Some((BASE64.decode(hot.key_base64.as_ref()?).ok()?, hot.requests_per_second)));
-    let hot_keys = hottest_keys(rates, MAX_KEYS, |key| requester.may_see_prefix(key));
+    let hot_keys = hottest_keys(rates, MAX_KEYS, |key| requester.access.may_reveal(key));
     let largest_partition = largest_partition_of(nodes.iter().filter_map(|node| node.largest_partition));
     let tag = match largest_partition {
         Some(largest) if largest.is_skewed => {
@@ -137,7 +137,7 @@ fn largest_partition_of(partitions: impl Iterator<Item = PartitionSize>) -> Opti
 
 /// Lists a partition's keys until one hash tag has occurred [`MIN_COMMON_TAG_KEYS`] times, and returns that tag.
 async fn find_common_hash_tag(node: &NodeContext, requester: &Requester, partition: Partition) -> Option<String> {
-    if !requester.may_see_prefix(b"") {
+    if !requester.access.may_reveal(b"") {
         return None;
     }
     let workers = node.workers.for_client(requester.client());

@@ -77,7 +77,7 @@ async fn read(state: &AppState, requester: &Requester, get: Get) -> Result<ReadR
 
 pub(super) async fn put(AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest, body: Body) -> Result {
     let key = request::key(&uri, "/kv/")?;
-    requester.check_write(&key)?;
+    requester.access.check_write(&key)?;
     let (options, waits) = request::put_options(&uri, &headers)?;
     let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
     let (parts, key, headers) =
@@ -96,7 +96,7 @@ pub(super) async fn delete(
     body: Body,
 ) -> Result {
     let key = request::key(&uri, "/kv/")?;
-    requester.check_write(&key)?;
+    requester.access.check_write(&key)?;
     let options = request::options(&uri, &headers, "w")?;
     let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
     let WriteOptions { mode, operation } = request::delete(&key, &headers, &body)?;
@@ -169,7 +169,7 @@ pub(super) async fn list(AuthorizedRequest { state, requester, uri, headers }: A
         Some(cursor) if cursor.ring() == state.node.ring => cursor,
         Some(_) => return Err(ApiError::malformed("the cursor belongs to another cluster")),
     };
-    requester.check(&Request::ListKeys(listing.clone()))?;
+    requester.access.check(&Request::ListKeys(listing.clone()))?;
     let workers = state.node.workers.for_client(requester.client());
     let budget = requester.budget(&state.response_memory);
     let read = || async { Ok(read_keys(&workers, &listing, start.clone()).await?) };

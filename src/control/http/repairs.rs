@@ -7,7 +7,6 @@ use sloop_admin_api::repairs::{ClusterRepairs, NodeRepairs, PartitionDivergence,
 use sloop_replication::ring::View;
 
 use super::access::AuthorizedRequest;
-use super::cluster::member_name;
 use super::node_stats::{fan_out, millis, sort_by_name};
 use super::{Result, request, response};
 use crate::node::NodeContext;
@@ -37,7 +36,7 @@ async fn local_repairs(node: &NodeContext, view: &View) -> Result<NodeRepairs> {
     out_of_sync.sort_by_key(|divergence| Reverse(divergence.age));
     let mut replicas = BTreeMap::new();
     for divergence in &out_of_sync {
-        let name = member_name(view, divergence.replica);
+        let name = view.node_name(divergence.replica);
         // The first divergence of each replica is its oldest.
         let summary = replicas.entry(name.clone()).or_insert(ReplicaDivergence {
             name,
@@ -53,7 +52,7 @@ async fn local_repairs(node: &NodeContext, view: &View) -> Result<NodeRepairs> {
     }
     let partitions = out_of_sync.iter().take(MAX_PARTITIONS).map(|divergence| PartitionDivergence {
         partition: divergence.partition.0,
-        replica: member_name(view, divergence.replica),
+        replica: view.node_name(divergence.replica),
         age_ms: millis(divergence.age),
         leaves: divergence.leaves,
         is_outlier: divergence.is_outlier,

@@ -83,7 +83,7 @@ pub(super) async fn replicas(AuthorizedRequest { state, requester, uri, .. }: Au
     request::require_empty_query(&uri)?;
     let key = request::key(&uri, "/admin/copies/")?;
     // Authorize here: the other replicas see this node's credentials, not the requester's.
-    requester.check(&Request::Siblings(key.clone()))?;
+    requester.access.check(&Request::Siblings(key.clone()))?;
     let view = state.view()?;
     let partition = state.node.ring.partition(&key);
     let replicas: Vec<&Member> = view.layout.replicas(partition).filter_map(|node| view.member(node)).collect();

@@ -15,7 +15,6 @@ use tokio::sync::oneshot;
 
 use super::access::AuthorizedRequest;
 use super::capacity::{MeanPartitionSize, Shortages, wait_for_reports};
-use super::cluster::member_name;
 use super::node_stats::{NodeStats, collect_stats};
 use super::plan_warnings::placement_warnings;
 use super::{ApiError, AppState, Phase, Result, request, response};
@@ -181,7 +180,7 @@ impl AuthorizedRequest {
 
 /// Formats a command as the arguments of `sloop cluster`.
 fn command_line(command: &AdminCommand, view: &View) -> String {
-    let name = |node: &NodeId| member_name(view, *node);
+    let name = |node: &NodeId| view.node_name(*node);
     match command {
         AdminCommand::Plan => "plan".to_owned(),
         AdminCommand::Leave(node) => format!("leave {}", name(node)),

@@ -109,8 +109,7 @@ fn traffic_rates(before: &Reading, after: &Reading, span: Duration) -> Vec<PeerT
 
 /// Returns the CPU time of this process.
 fn cpu_time() -> Duration {
-    let time = clock_gettime(ClockId::ProcessCPUTime);
-    Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
 /// Returns the resident memory of this process, in bytes.

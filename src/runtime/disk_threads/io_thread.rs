@@ -264,16 +264,11 @@ impl IoContext {
     fn report_read_error(&self, partition: Partition, error: &LsmError) -> Unreadable {
         let is_corrupt = error.is_corruption();
         if let Some(failure) = error.read_failure() {
-            self.report(MaintenanceCommand::Unreadable(Some(partition), failure));
+            let _ = self.maintenance.send(MaintenanceCommand::Unreadable(Some(partition), failure));
         } else {
             tracing::error!(%error, "cannot read the store");
         }
         Unreadable { reason: error.to_string(), is_corrupt, is_undecodable: error.is_undecodable() }
-    }
-
-    fn report(&self, command: MaintenanceCommand) {
-        // The maintenance thread exits only when the node does.
-        let _ = self.maintenance.send(command);
     }
 
     fn write_flush(&self, flush: &Arc<Flush>, is_closed: &AtomicBool) {

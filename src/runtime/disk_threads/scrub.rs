@@ -68,6 +68,7 @@ pub struct ScrubProgress {
 }
 
 /// The state of the running scrub, or the schedule of the next one.
+#[derive(Default)]
 pub(super) struct Scrub {
     interval: Option<Duration>,
     /// Seed for choosing the first step at random, so that a node that restarts often does not always scrub the same
@@ -88,18 +89,7 @@ pub(super) struct Scrub {
 impl Scrub {
     /// Schedules the first periodic scrub to start immediately.
     pub(super) fn new(now: Instant, interval: Option<Duration>, seed: u64) -> Scrub {
-        let next_at = interval.map(|_| now);
-        let progress = ScrubProgress::default();
-        Scrub {
-            interval,
-            seed,
-            passes: VecDeque::new(),
-            steps: VecDeque::new(),
-            is_manual: false,
-            next_at,
-            started_at: now,
-            progress,
-        }
+        Scrub { interval, seed, next_at: interval.map(|_| now), started_at: now, ..Scrub::default() }
     }
 
     pub(super) fn start(&mut self, now: Now, lsm: &Lsm, ring: Ring, is_manual: bool) {

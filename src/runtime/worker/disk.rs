@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use sloop_replication::ids::LoadId;
-use sloop_replication::io::store::AdmissionError;
 use sloop_replication::io::{Input, LoadMode};
-use sloop_replication::shard::VotingStatus;
 use sloop_store::DiskError;
 use sloop_store::wal::{SpareSegment, WalWrite};
 use sloop_wire::message::ServerError;
@@ -84,21 +82,6 @@ impl Worker {
         driver.pause_transfers(space.transfer_headroom() == 0);
         driver.engine.set_compaction_pressure(activity.write_pressure());
         space.record_unflushed(driver.engine.unflushed_data_bytes());
-    }
-
-    /// Returns whether puts are rejected because the disk is full.
-    pub fn is_disk_full(&self) -> bool {
-        self.parts.driver.engine.admit() == Err(AdmissionError::DiskFull)
-    }
-
-    /// Returns whether writes are rejected because the WAL cannot be written or extended.
-    pub fn has_wal_failed(&self) -> bool {
-        self.parts.driver.engine.admit() == Err(AdmissionError::WalFailed)
-    }
-
-    /// Returns where and why the shard does not vote on linearizable keys.
-    pub fn voting(&self) -> VotingStatus {
-        self.parts.driver.shard.voting()
     }
 
     /// Starts to load a key. A cache miss goes to the readers, unless the Bloom filters show that the key is absent.

@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_lite::future::yield_now;
+use sloop_replication::io::store::AdmissionError;
 use sloop_store::wal::{SegmentId, SegmentSalt};
 use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::types::{CoreId, Instant, WallTime};
@@ -281,9 +282,10 @@ impl<B: Backend> EventLoop<B> {
             self.heartbeats.record_heartbeat(self.id);
             connections.tick(worker);
             worker.flush();
-            self.heartbeats.set_disk_full(self.id, worker.is_disk_full());
-            self.heartbeats.set_wal_failed(self.id, worker.has_wal_failed());
-            self.heartbeats.set_voting(self.id, worker.voting());
+            let admission = worker.engine().admit();
+            self.heartbeats.set_disk_full(self.id, admission == Err(AdmissionError::DiskFull));
+            self.heartbeats.set_wal_failed(self.id, admission == Err(AdmissionError::WalFailed));
+            self.heartbeats.set_voting(self.id, worker.parts.driver.shard.voting());
             self.heartbeats.set_links(self.id, worker.links.states());
             for connection in connections.iter() {
                 connection.resume();

@@ -72,7 +72,7 @@ pub enum Command {
 }
 
 /// The settings that a client has chosen for its connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Client {
     /// The protocol version of replies.
     pub protocol: Protocol,
@@ -89,14 +89,7 @@ pub struct Client {
 impl Client {
     /// Creates the state of a new connection. `id` is what CLIENT ID and HELLO report.
     pub fn new(id: u64) -> Client {
-        Client {
-            protocol: Protocol::default(),
-            db: Database::default(),
-            tenant: 0,
-            has_second_version: true,
-            id,
-            name: None,
-        }
+        Client { has_second_version: true, id, ..Client::default() }
     }
 
     /// Checks a command before it runs, or before a MULTI queues it.

@@ -89,9 +89,8 @@ fn counts(before: &Reading, after: &Reading) -> BTreeMap<String, u64> {
 }
 
 fn latency_histograms(before: &Reading, after: &Reading) -> BTreeMap<String, LatencyHistogram> {
-    let delta = |name: &str, counts: &[u64]| match before.histograms.get(name) {
-        Some(before) => LatencyHistogram::between(before, counts),
-        None => LatencyHistogram::between(&[0; BUCKETS], counts),
+    let delta = |name: &str, counts: &[u64]| {
+        LatencyHistogram::between(before.histograms.get(name).map_or(&[0; BUCKETS][..], Vec::as_slice), counts)
     };
     after.histograms.iter().map(|(name, counts)| ((*name).to_owned(), delta(name, counts))).collect()
 }

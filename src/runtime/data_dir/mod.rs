@@ -144,38 +144,29 @@ pub struct NewIdentity {
     pub salt: u64,
 }
 
-/// The random ids for one boot of the node.
-#[derive(Clone, Debug)]
-pub struct Boot {
-    /// Identifies this boot.
-    pub boot_id: u64,
-    /// One new actor id per shard, used if the previous ones cannot be reused.
-    pub new_actors: Vec<ActorId>,
-}
-
 impl DataDir {
     /// Records a boot in the `node` file, and returns each shard's actor and its last counter.
     ///
     /// Shards reuse their actors only after a clean shutdown, and only if the number of shards is unchanged and the
-    /// directory is not a copy.
+    /// directory is not a copy. Otherwise they get `new_actors`, which has one random id per shard.
     ///
     /// # Errors
     /// Returns [`DataDirError::Io`] if the `node` file cannot be written.
-    pub fn record_boot(&mut self, boot: Boot) -> Result<Vec<(ActorId, u64)>, DataDirError> {
+    pub fn record_boot(&mut self, boot_id: u64, new_actors: &[ActorId]) -> Result<Vec<(ActorId, u64)>, DataDirError> {
         let inode = self.inode()?;
         let identity = &mut self.identity;
-        let can_reuse = |shards: &Vec<_>| shards.len() == boot.new_actors.len() && identity.inode == inode;
+        let can_reuse = |shards: &Vec<_>| shards.len() == new_actors.len() && identity.inode == inode;
         let actors = match identity.clean_shutdown.take() {
             Some(shards) if can_reuse(&shards) => shards.iter().map(|shard| (shard.actor, shard.counter)).collect(),
             _ => {
-                identity.actors.extend(&boot.new_actors);
+                identity.actors.extend(new_actors);
                 let excess = identity.actors.len().saturating_sub(node_file::MAX_ACTORS);
                 identity.actors.drain(..excess);
-                boot.new_actors.iter().map(|actor| (*actor, 0)).collect()
+                new_actors.iter().map(|actor| (*actor, 0)).collect()
             }
         };
         identity.boot_count += 1;
-        identity.boot_id = boot.boot_id;
+        identity.boot_id = boot_id;
         identity.inode = inode;
         self.write_identity()?;
         remove_file(&self.path.join(FIRST_BOOT_MARKER))?;
@@ -388,9 +379,9 @@ mod tests {
     }
 
     fn boot(path: &Path, new_actors: &[u64]) -> (DataDir, Vec<(ActorId, u64)>) {
-        let new_actors = new_actors.iter().map(|actor| ActorId(*actor)).collect();
+        let new_actors: Vec<_> = new_actors.iter().map(|actor| ActorId(*actor)).collect();
         let mut data_dir = open(path).unwrap();
-        let actors = data_dir.record_boot(Boot { boot_id: 1, new_actors }).unwrap();
+        let actors = data_dir.record_boot(1, &new_actors).unwrap();
         (data_dir, actors)
     }
 

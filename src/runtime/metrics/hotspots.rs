@@ -31,7 +31,7 @@ pub struct Hotspots {
 }
 
 /// Samples the requests of one worker to find its hot keys.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct HotKeys {
     /// Requests until the next sample.
     requests_until_sample: u64,
@@ -61,13 +61,7 @@ struct Counter {
 impl HotKeys {
     /// Creates an empty sampler. `seed` is any random number.
     pub fn new(seed: u64) -> HotKeys {
-        HotKeys {
-            requests_until_sample: 1,
-            rng_state: seed | 1,
-            window: 0,
-            current: Sketch::default(),
-            previous: Sketch::default(),
-        }
+        HotKeys { requests_until_sample: 1, rng_state: seed | 1, ..HotKeys::default() }
     }
 
     /// Counts a request for this key.

@@ -3,11 +3,11 @@
 //! All executors start before any of them gets its [`WorkerSetup`]. So if io_uring fails for one worker, for example
 //! because the user has run out of locked memory, the whole node can still fall back to the blocking backend.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
-use std::{fmt, io};
 
 use futures_lite::future::or;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -56,17 +56,21 @@ pub(super) fn start_executors(
 ) -> Result<(IoBackend, Vec<Executor>), StartError> {
     let launcher = Launcher { pin: config.pin, wal_dir, inboxes };
     let backend = config.io_backend.unwrap_or(IoBackend::Uring);
-    match launcher.start(backend) {
+    let reason = match launcher.start(backend) {
         Ok(executors) => {
             tracing::info!(%backend, "selected the I/O backend");
-            Ok((backend, executors))
+            return Ok((backend, executors));
         }
-        Err(StartError::Uring(reason)) if config.io_backend.is_none() => launcher.fall_back(&reason),
+        Err(StartError::Uring(reason)) if config.io_backend.is_none() => reason.to_string(),
         Err(StartError::Wal(reason @ WalIoError::NoDirectIo { .. })) if config.io_backend.is_none() => {
-            launcher.fall_back(&reason)
+            reason.to_string()
         }
-        Err(error) => Err(error),
-    }
+        Err(error) => return Err(error),
+    };
+    let backend = IoBackend::Blocking;
+    let executors = launcher.start(backend)?;
+    tracing::info!(%backend, %reason, "selected the I/O backend: io_uring is unavailable");
+    Ok((backend, executors))
 }
 
 struct Launcher<'a> {
@@ -87,13 +91,6 @@ impl Launcher<'_> {
                 cores.map(|core| self.start_executor::<Blocking>(core, StartError::Thread)).collect()
             }
         }
-    }
-
-    fn fall_back(&self, reason: &dyn fmt::Display) -> Result<(IoBackend, Vec<Executor>), StartError> {
-        let backend = IoBackend::Blocking;
-        let executors = self.start(backend)?;
-        tracing::info!(%backend, %reason, "selected the I/O backend: io_uring is unavailable");
-        Ok((backend, executors))
     }
 
     fn start_uring(&self, core: CoreId) -> Result<Executor, StartError> {

@@ -12,6 +12,7 @@ use sloop_wire::types::Instant;
 const INTERVAL: Duration = Duration::from_millis(20);
 
 /// Compares the process's anonymous resident memory with a target.
+#[derive(Default)]
 pub(super) struct ResidentMemory {
     /// `None` if /proc is not mounted, in which case only the fixed budgets apply.
     statm: Option<File>,
@@ -22,12 +23,7 @@ pub(super) struct ResidentMemory {
 
 impl ResidentMemory {
     pub(super) fn new(target_bytes: u64) -> ResidentMemory {
-        ResidentMemory {
-            statm: File::open("/proc/self/statm").ok(),
-            target_bytes,
-            used_bytes: 0,
-            measured_at: Instant::default(),
-        }
+        ResidentMemory { statm: File::open("/proc/self/statm").ok(), target_bytes, ..ResidentMemory::default() }
     }
 
     /// Returns by how many bytes the process is below its target, or `None` if no measurement is due.

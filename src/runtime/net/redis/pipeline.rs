@@ -30,8 +30,8 @@ struct Entry<T> {
     is_finished: bool,
 }
 
-impl<T> Pipeline<T> {
-    pub(super) fn new() -> Pipeline<T> {
+impl<T> Default for Pipeline<T> {
+    fn default() -> Pipeline<T> {
         Pipeline {
             head: 0,
             entries: VecDeque::new(),
@@ -41,7 +41,9 @@ impl<T> Pipeline<T> {
             unfinished: 0,
         }
     }
+}
 
+impl<T> Pipeline<T> {
     pub(super) fn len(&self) -> usize {
         self.entries.len()
     }
@@ -150,7 +152,7 @@ mod tests {
     use super::*;
 
     fn pipeline(keys: &str) -> Pipeline<char> {
-        let mut pipeline = Pipeline::new();
+        let mut pipeline = Pipeline::default();
         for key in keys.chars() {
             pipeline.push(key, Some(u64::from(key) << 1));
         }

@@ -83,7 +83,7 @@ enum Step {
 
 /// The steps of one connection, each with the bytes that it counts against [`MAX_HELD_BYTES`], and the label of its
 /// command. All replies pass through here.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Steps {
     pipeline: Pipeline<(Step, usize, &'static str)>,
     /// The [label](CommandId::label) of the command that new steps belong to.
@@ -101,18 +101,7 @@ pub(super) struct Steps {
 
 impl Steps {
     pub(super) fn new() -> Steps {
-        let (pipeline, gathers) = (Pipeline::new(), VecDeque::new());
-        Steps {
-            pipeline,
-            command: CommandId::UNKNOWN.name(),
-            rejections: Vec::new(),
-            held_bytes: 0,
-            backoff_until: Instant::default(),
-            groups: Groups::default(),
-            gathers,
-            listing: None,
-            rename: None,
-        }
+        Steps { command: CommandId::UNKNOWN.name(), ..Steps::default() }
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -26,8 +26,8 @@ use sloop_wire::types::{ActorId, CoreId, Key, NodeId, WallTime};
 use self::corruption::{open_store, read_acceptors, read_merkle_trees, skip_reused_segments, suspend};
 use super::config::{Mismatch, NodeConfig, StartError};
 use super::memory::{FIRST_SEGMENT_BYTES, MAX_SEGMENT_BYTES, MemoryBudget};
+use crate::data_dir::DataDir;
 use crate::data_dir::corruption::Corruption;
-use crate::data_dir::{Boot, DataDir};
 use crate::entropy;
 
 /// The state of a node after recovery.
@@ -96,9 +96,9 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
         scan.spares.push(create_first_segment(&data_dir.wal_dir(), SegmentId(scan.last))?);
     }
     // Record this boot, and close the WALs of earlier ones.
-    let new_actors =
+    let new_actors: Vec<_> =
         (0..config.cores).map(|_| ActorId::new(NodeId::from_name(&config.name), entropy::random_u64())).collect();
-    let actors = data_dir.record_boot(Boot { boot_id: entropy::random_u64(), new_actors })?;
+    let actors = data_dir.record_boot(entropy::random_u64(), &new_actors)?;
     let mut closing = Flush::default();
     closing.close_logs_before(data_dir.identity.boot_count);
     lsm.write_flush(&closing)?;

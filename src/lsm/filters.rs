@@ -159,6 +159,8 @@ mod tests {
             // This also caches the filters, without which no key would be excluded.
             let reads = reads_of_absent_keys(&lsm);
             assert!(reads < 50, "step {step}: {reads} reads");
+            let found = (0..2_100).filter(|n| lsm.get(&nth_key(*n)).unwrap().is_some());
+            assert_eq!(BTreeSet::from_iter(found), stored, "step {step}");
             assert_eq!(stored.iter().find(|n| lsm.filters().excludes(&nth_key(**n))), None, "step {step}");
         }
     }

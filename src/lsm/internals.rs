@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -20,6 +20,7 @@ use lsm_tree::table::filter::standard_bloom::Builder as BloomBuilder;
 use lsm_tree::table::{Block, BlockOffset, IndexBlock};
 use lsm_tree::{
     AnyIngestion, AnyTree, BlobFile, Cache, Config, KeyRange, SeqNo, SequenceNumberCounter, Table, TableId, TreeId,
+    ValueType,
 };
 
 use super::error::error;
@@ -56,27 +57,39 @@ pub(super) struct TableFilters {
 struct TableFilter {
     id: TableId,
     keys: KeyRange,
-    /// `None` if the table has no such index, or it cannot be read.
-    index: Option<FilterIndex>,
+    is_in_level_0: bool,
+    /// The blocks of the filter, or none if the table has no index of them or it cannot be read. The index is decoded
+    /// once, because every new key searches it.
+    partitions: Box<[FilterPartition]>,
 }
 
-/// The last key and the offset of each block of a filter. It is decoded once, because every new key searches it.
-type FilterIndex = Box<[(Box<[u8]>, BlockOffset)]>;
+struct FilterPartition {
+    last_key: Box<[u8]>,
+    offset: BlockOffset,
+    /// Nearly every lookup checks all tables of level 0, so their blocks are pinned once they have been cached, as with
+    /// RocksDB's `pin_l0_filter_and_index_blocks_in_cache`.
+    pinned: OnceLock<FilterBlock>,
+}
 
 impl TableFilters {
     /// Lists the current tables, and reads the filter indexes that `previous` lacks.
     pub(super) fn read(data: &Keyspace, previous: Option<TableFilters>) -> TableFilters {
         let previous = previous.into_iter().flat_map(|previous| previous.runs).flatten();
-        let mut indexes: BTreeMap<_, _> = previous.filter_map(|table| Some((table.id, table.index?))).collect();
+        let readable = previous.filter(|table| !table.partitions.is_empty());
+        let mut known: BTreeMap<_, _> = readable.map(|table| ((table.id, table.is_in_level_0), table)).collect();
         let mut runs = Vec::new();
-        let version = data.tree.current_version();
-        for run in version.iter_levels().flat_map(|level| level.iter()) {
-            let tables = run.iter().map(|table| TableFilter {
-                id: table.id(),
-                keys: table.metadata.key_range.clone(),
-                index: indexes.remove(&table.id()).or_else(|| read_filter_index(table)),
-            });
-            runs.push(tables.collect());
+        for (level, level_runs) in data.tree.current_version().iter_levels().enumerate() {
+            for run in level_runs.iter() {
+                let tables = run.iter().map(|table| {
+                    known.remove(&(table.id(), level == 0)).unwrap_or_else(|| TableFilter {
+                        id: table.id(),
+                        keys: table.metadata.key_range.clone(),
+                        is_in_level_0: level == 0,
+                        partitions: read_filter_index(table).unwrap_or_default(),
+                    })
+                });
+                runs.push(tables.collect());
+            }
         }
         TableFilters { cache: Arc::clone(&data.tree.tree_config().cache), tree: data.tree.id(), runs }
     }
@@ -85,28 +98,41 @@ impl TableFilters {
     pub(super) fn excludes(&self, key: &[u8]) -> bool {
         let hash = BloomBuilder::get_hash(key);
         // A key that exists but is not in memory is most likely in the oldest run.
-        self.runs.iter().rev().all(|run| {
-            let next = run.get(run.partition_point(|table| **table.keys.max() < *key));
-            let Some(table) = next.filter(|table| table.keys.contains_key(key)) else { return true };
-            self.cached_block(table, key).is_some_and(|block| matches!(block.maybe_contains_hash(hash), Ok(false)))
-        })
+        self.tables_of(key).rev().all(|table| self.table_excludes(table, key, hash))
     }
 
-    fn cached_block(&self, table: &TableFilter, key: &[u8]) -> Option<FilterBlock> {
-        let index = table.index.as_ref()?;
-        let (_, offset) = index.get(index.partition_point(|(last, _)| **last < *key))?;
-        self.cache.get_block((self.tree, table.id).into(), *offset).map(FilterBlock::new)
+    /// Returns the tables whose range contains a key, newest first.
+    fn tables_of(&self, key: &[u8]) -> impl DoubleEndedIterator<Item = &TableFilter> {
+        let next = self.runs.iter().filter_map(|run| run.get(run.partition_point(|table| **table.keys.max() < *key)));
+        next.filter(|table| **table.keys.min() <= *key)
+    }
+
+    fn table_excludes(&self, table: &TableFilter, key: &[u8], hash: u64) -> bool {
+        let index = table.partitions.partition_point(|partition| *partition.last_key < *key);
+        let Some(partition) = table.partitions.get(index) else { return false };
+        let lacks_key = |block: &FilterBlock| matches!(block.maybe_contains_hash(hash), Ok(false));
+        if let Some(block) = partition.pinned.get() {
+            return lacks_key(block);
+        }
+        let Some(block) = self.cache.get_block((self.tree, table.id).into(), partition.offset) else { return false };
+        let block = FilterBlock::new(block);
+        lacks_key(if table.is_in_level_0 { partition.pinned.get_or_init(|| block) } else { &block })
     }
 }
 
 /// Reads the index of a table's filter, of which fjall keeps its own copy private. An error only costs time: lookups
 /// then go to the readers, which report any lasting problem.
-fn read_filter_index(table: &Table) -> Option<FilterIndex> {
+fn read_filter_index(table: &Table) -> Option<Box<[FilterPartition]>> {
     let file = fs::File::open(&*table.path).ok()?;
     let block = Block::from_file(&file, table.regions.filter_tli?, table.metadata.index_block_compression).ok()?;
     let index = IndexBlock::new(block);
     let handles = index.iter().map(|item| item.materialize(index.as_slice()));
-    Some(handles.map(|handle| (Box::from(&**handle.end_key()), handle.offset())).collect())
+    let partitions = handles.map(|handle| FilterPartition {
+        last_key: Box::from(&**handle.end_key()),
+        offset: handle.offset(),
+        pinned: OnceLock::new(),
+    });
+    Some(partitions.collect())
 }
 
 /// Returns a builder for a database without background threads. fjall's own worker would compact whether or not the
@@ -153,6 +179,31 @@ pub(super) fn remove_files(data: &Keyspace) -> fjall::Result<()> {
 }
 
 impl Tree {
+    /// Reads a value like `Keyspace::get`, but first rules out tables of level 0 by their pinned filters, which is
+    /// several times as fast as asking the tables. All writes are ingested, so fjall's memtable is empty.
+    pub(super) fn read_value(&self, key: &[u8]) -> fjall::Result<Option<Slice>> {
+        let hash = BloomBuilder::get_hash(key);
+        let mut excluded = Vec::new();
+        if let Ok(filters) = self.generation.filters.try_read()
+            && let Some(filters) = &*filters
+        {
+            let level_0 = filters.tables_of(key).take_while(|table| table.is_in_level_0);
+            excluded.extend(level_0.filter(|table| filters.table_excludes(table, key, hash)).map(|table| table.id));
+        }
+        let version = self.data.tree.current_version();
+        let tables = version.iter_levels().flat_map(|level| level.iter()).filter_map(|run| run.get_for_key(key));
+        for table in tables.filter(|table| !excluded.contains(&table.id())) {
+            let Some(entry) = table.get(key, SeqNo::MAX, hash)? else { continue };
+            return match entry.key.value_type {
+                ValueType::Value => Ok(Some(entry.value)),
+                ValueType::Tombstone | ValueType::WeakTombstone => Ok(None),
+                // Only fjall can read a blob file.
+                ValueType::Indirection => self.data.get(key),
+            };
+        }
+        Ok(None)
+    }
+
     /// Returns the first `max` keys from `from` on that any table lists in a readable block, including deleted keys.
     /// Adds the inclusive key ranges of the unreadable blocks among them to `gaps`.
     pub(super) fn list_readable_keys(

@@ -29,7 +29,7 @@ impl ReadTree for Tree {
     type Error = LsmError;
 
     fn value(&self, key: &[u8]) -> Result<Option<Slice>, LsmError> {
-        self.data.get(key).map_err(|cause| self.read_error(cause))
+        self.read_value(key).map_err(|cause| self.read_error(cause))
     }
 
     fn range(&self, range: Range<Vec<u8>>) -> impl Iterator<Item = Result<KvPair, LsmError>> {

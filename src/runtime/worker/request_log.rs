@@ -12,7 +12,7 @@ use sloop_wire::types::{Instant, Key};
 use super::Worker;
 use super::in_flight::{InFlight, Origin};
 use crate::log_limit::LogLimit;
-use crate::metrics::worker::WorkerMetrics;
+use crate::metrics::worker::{OperationKind, WorkerMetrics};
 use crate::net::auth::Access;
 
 /// Maximum number of slow requests that a worker logs per minute.
@@ -28,8 +28,8 @@ pub(super) struct RequestLog {
     counters: BTreeMap<String, Counter>,
     /// The token and the counter of the previous request, which usually save the lookup.
     latest: Option<(Arc<Access>, Counter)>,
-    /// Limits the lines about each client and key.
-    limit: LogLimit<(IpAddr, Option<Key>)>,
+    /// Limits the lines about each client, kind of request and key.
+    limit: LogLimit<(IpAddr, OperationKind, Option<Key>)>,
 }
 
 struct Client<'a> {
@@ -81,7 +81,7 @@ impl RequestLog {
         let latency = request.sent.age(now);
         if self.threshold.is_some_and(|threshold| latency >= threshold)
             && !request.may_wait
-            && let Some(suppressed) = self.limit.admit((client.address.ip(), request.key.clone()))
+            && let Some(suppressed) = self.limit.admit((client.address.ip(), request.kind, request.key.clone()))
         {
             log(client, request, outcome, latency, suppressed);
         }

@@ -125,10 +125,8 @@ impl FailureReason {
 #[cfg(test)]
 mod tests {
     use std::collections::VecDeque;
-    use std::sync::Arc;
     use std::time::Duration;
 
-    use sloop_wire::ring::ShardMap;
     use sloop_wire::types::{ActorId, CoreId, Instant, Key, Now, WallTime};
 
     use super::*;
@@ -144,15 +142,9 @@ mod tests {
     /// Runs one shard of a three-node cluster whose peers answer with `respond`, and returns its first event. Every
     /// garbage collection queue has a key that is due.
     fn first_event(respond: impl Fn(PeerRequest) -> PeerResult) -> Event {
-        let views =
-            ["node-a", "node-b", "node-c"].map(|name| View::standalone(name, ShardMap { count: 1, salt: 0 }, 16));
-        let mut nodes: Vec<_> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
-        nodes.sort_by_key(|node| node.id);
-        let mut members: Vec<_> = views.iter().map(|view| view.members[0].clone()).collect();
-        members.sort_by_key(|member| member.node);
-        let layout = Arc::new(views[0].layout.next(nodes, ReplicationConfig { n: 2, r: 1, w: 1 }));
+        let [view, ..] = View::three_nodes(ReplicationConfig { n: 2, r: 1, w: 1 });
         let clock = ClusterClock { offset_ms: Some(0), ..ClusterClock::default() };
-        let view = View { layout, members, clock, epoch: 1, version: ClusterVersion::LATEST, ..views[0].clone() };
+        let view = View { clock, version: ClusterVersion::LATEST, ..view };
         let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
         let mut shard = Shard::new(Instant(0), ShardConfig { tombstone_grace: Duration::from_secs(4), ..config });
 

@@ -105,6 +105,19 @@ impl View {
         }
     }
 
+    /// Creates the views of `node-a`, `node-b` and `node-c`, which have one core each and are all up.
+    #[cfg(test)]
+    pub(crate) fn three_nodes(replication: ReplicationConfig) -> [View; 3] {
+        let views =
+            ["node-a", "node-b", "node-c"].map(|name| View::standalone(name, ShardMap { count: 1, salt: 0 }, 16));
+        let mut nodes: Vec<LayoutNode> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
+        nodes.sort_by_key(|node| node.id);
+        let mut members: Vec<Member> = views.iter().map(|view| view.members[0].clone()).collect();
+        members.sort_by_key(|member| member.node);
+        let layout = Arc::new(views[0].layout.next(nodes, replication));
+        views.map(|view| View { layout: Arc::clone(&layout), members: members.clone(), epoch: 1, ..view })
+    }
+
     /// Returns whether both views have the same layouts, and the same members with the same cores, data and
     /// reachability. Clocks, round trips and suspicions change far more often than that.
     pub(crate) fn has_same_topology(&self, other: &View) -> bool {

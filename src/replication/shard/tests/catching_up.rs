@@ -5,7 +5,7 @@ use crate::ids::PeerRequestId;
 use crate::io::LoadSample;
 use crate::limits::LOCAL_HINTS_IN_FLIGHT;
 use crate::peer::Traffic;
-use crate::ring::{LayoutNode, ReplicationConfig};
+use crate::ring::ReplicationConfig;
 
 /// The time in which the throttle adjusts its rate once.
 const ROUND_TRIP: Duration = Duration::from_millis(100);
@@ -35,15 +35,8 @@ struct Source {
 
 impl Source {
     fn new(hints: usize) -> Source {
-        let views =
-            ["node-a", "node-b", "node-c"].map(|name| View::standalone(name, ShardMap { count: 1, salt: 0 }, 16));
-        let mut nodes: Vec<LayoutNode> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
-        nodes.sort_by_key(|node| node.id);
-        let mut members: Vec<_> = views.iter().map(|view| view.members[0].clone()).collect();
-        members.sort_by_key(|member| member.node);
-        let layout = Arc::new(views[0].layout.next(nodes, ReplicationConfig { n: 3, r: 2, w: 2 }));
-        let view = View { layout, members, epoch: 1, ..views[0].clone() };
-        let hint = Hint { target: views[2].me, counted: false };
+        let [view, _, behind] = View::three_nodes(ReplicationConfig { n: 3, r: 2, w: 2 });
+        let hint = Hint { target: behind.me, counted: false };
         let hints = (0..hints).map(|i| (key(&format!("missed {i}")), hint)).collect();
         let config = ShardConfig { hints, ..ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(2), view) };
         let mut writer = Harness::new();

@@ -6,7 +6,7 @@ use super::*;
 use crate::ids::{PeerRequestId, TicketId};
 use crate::io::LoadMode;
 use crate::peer::RpcError;
-use crate::ring::{LayoutNode, ReplicationConfig};
+use crate::ring::ReplicationConfig;
 
 /// Three shards whose stores treat every key as large.
 struct Cluster {
@@ -23,14 +23,8 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Cluster {
-        let views = ["a", "b", "c"].map(|name| View::standalone(name, ShardMap { count: 1, salt: 0 }, 16));
-        let mut nodes: Vec<LayoutNode> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
-        nodes.sort_by_key(|node| node.id);
-        let mut members: Vec<_> = views.iter().map(|view| view.members[0].clone()).collect();
-        members.sort_by_key(|member| member.node);
-        let layout = Arc::new(views[0].layout.next(nodes, ReplicationConfig { n: 3, r: 3, w: 2 }));
+        let views = View::three_nodes(ReplicationConfig { n: 3, r: 3, w: 2 });
         let shard = |(view, actor)| {
-            let view = View { layout: Arc::clone(&layout), members: members.clone(), epoch: 1, ..view };
             Shard::new(Instant(0), ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(actor), view))
         };
         let shards = views.into_iter().zip(1..).map(shard).collect();

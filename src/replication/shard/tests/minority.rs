@@ -6,18 +6,12 @@ use super::*;
 use crate::admission::MIN_WINDOW;
 use crate::limits::MAX_PENDING_WRITE_BYTES;
 use crate::peer::RpcError;
-use crate::ring::{LayoutNode, ReplicationConfig};
+use crate::ring::ReplicationConfig;
 
 const QUEUE_BYTES: usize = 1024 * 1024;
 
 fn disconnected_shard() -> Shard {
-    let views = ["node-a", "node-b", "node-c"].map(|name| View::standalone(name, ShardMap { count: 1, salt: 0 }, 16));
-    let mut nodes: Vec<LayoutNode> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
-    nodes.sort_by_key(|node| node.id);
-    let mut members: Vec<_> = views.iter().map(|view| view.members[0].clone()).collect();
-    members.sort_by_key(|member| member.node);
-    let layout = Arc::new(views[0].layout.next(nodes, ReplicationConfig { n: 3, r: 2, w: 2 }));
-    let view = View { layout, members, epoch: 1, ..views[0].clone() };
+    let [view, ..] = View::three_nodes(ReplicationConfig { n: 3, r: 2, w: 2 });
     let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
     Shard::new(Instant(0), ShardConfig { max_queued_bytes: QUEUE_BYTES, ..config })
 }

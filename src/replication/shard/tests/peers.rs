@@ -252,15 +252,9 @@ fn undecodable_key_fails_reads_until_deleted() {
 #[test]
 fn delete_succeeds_when_all_replicas_are_undecodable() {
     let request = delete("a");
-    let names = ["node-a", "node-b", "node-c"];
-    let views = names.map(|name| View::standalone(name, ShardMap { count: 1, salt: 0 }, 16));
-    let mut nodes: Vec<LayoutNode> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
-    nodes.sort_by_key(|layout_node| layout_node.id);
-    let mut members: Vec<_> = views.iter().map(|view| view.members[0].clone()).collect();
-    members.sort_by_key(|member| member.node);
-    let layout = Arc::new(views[0].layout.next(nodes, ReplicationConfig { n: 3, r: 2, w: 2 }));
-    let first = layout.replicas(request.partition(Ring::new(16))).next().unwrap();
-    let view = View { layout, members, epoch: 1, ..views.into_iter().find(|view| view.me == first).unwrap() };
+    let views = View::three_nodes(ReplicationConfig { n: 3, r: 2, w: 2 });
+    let first = views[0].layout.replicas(request.partition(Ring::new(16))).next().unwrap();
+    let view = views.into_iter().find(|view| view.me == first).unwrap();
     let mut shard = Shard::new(Instant(0), ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view));
 
     let arrival = Arrival::fresh(Instant(0), DEFAULT_TIMEOUT);

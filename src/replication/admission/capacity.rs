@@ -1,4 +1,4 @@
-//! The hard limits of a shard, which every request of a client or a peer passes once, at the shard's entrance.
+//! The hard limits of a shard, which every request of a client or a peer passes at the shard's entrance.
 //!
 //! Windows do not make them redundant. Peers have no window on this shard, and a load or a scan on a hung disk outlives
 //! its request.

@@ -1,8 +1,9 @@
 //! Spreads a shard's garbage collection evenly over time.
 //!
 //! The *pace* is a token bucket whose rate is the sum of two parts. The first is a little more than recent writes will
-//! need, so that collection always keeps up. The second, for backlogs, is background work, and slows down with the
-//! [throttle](crate::throttle). Since that reacts only once requests are slow, it also falls as their rate rises.
+//! need, so that collection keeps up with a steady load. The second, for backlogs, is background work, and slows down
+//! with the [throttle](crate::throttle). Since that reacts only once requests are slow, it also falls as their rate
+//! rises.
 //!
 //! The unit of cost is one key on one replica. The leader of a round pays for all replicas.
 

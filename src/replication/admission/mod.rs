@@ -286,14 +286,15 @@ impl Admission {
         self.free_slot(now, id, matches!(outcome, Ok(_) | Err(ServerError::PreconditionFailed { .. })));
     }
 
-    /// Makes a request that waits for a majority a waiter, which frees its slot. It keeps the slot if the waiters have
-    /// no memory left.
+    /// Makes a request that waits for a majority a waiter, which frees its slot. It keeps the slot if the waiters would
+    /// then hold more memory than stays free.
     pub(crate) fn park(&mut self, now: Instant, id: RequestId, value_bytes: usize) {
         let Some(started) = self.in_flight.get(&id).filter(|started| started.flow.kind != Kind::Waiter) else { return };
         let flow = FlowId { kind: Kind::Waiter, ..started.flow };
         let class =
             Class { flow, target: TARGET_LATENCY, min_window: self.min_window, bytes: REQUEST_BYTES + value_bytes };
-        if self.admits(&class) {
+        let held = self.flows.get(&flow).map_or(0, |flow| flow.bytes);
+        if held + class.bytes <= self.max_bytes.saturating_sub(self.totals.bytes + class.bytes) {
             self.free_slot(now, id, false);
             self.on_started(now, id, &class);
         }

@@ -54,6 +54,18 @@ fn writes_that_wait_for_a_majority_leave_room_for_ordinary_ones() {
 }
 
 #[test]
+fn large_write_that_waits_for_a_majority_leaves_room_in_the_queues() {
+    let mut shard = disconnected_shard();
+    let mut now = Now { instant: Instant(0), wall: WallTime(1) };
+    for id in 0..2 * MIN_WINDOW {
+        let put = patient_put(id, now, "=a", if id == 0 { 2 * QUEUE_BYTES } else { 1 });
+        let replies = run(&mut shard, now, vec![put, Input::Timers, Input::Tick]);
+        assert!(replies.is_empty(), "{replies:?}");
+        now.instant = now.instant + ROUTE_RETRY_DELAY;
+    }
+}
+
+#[test]
 fn memory_limits_the_writes_that_wait_for_a_majority() {
     const BYTES: usize = 30_000;
     let mut shard = disconnected_shard();

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use sloop_replication::codec::members::{get_persisted_state, put_persisted_state};
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::membership::PersistedState;
 
 use super::envelope::{self, read_optional};
@@ -36,7 +37,9 @@ pub fn write(dir: &Path, state: &PersistedState) -> Result<(), DataDirError> {
 
 fn encode(state: &PersistedState) -> Bytes {
     let own = state.members.get(state.me).expect("a node is in its own member table");
-    envelope::encode(MAGIC, own.min_version, |out| put_persisted_state(out, state))
+    // Release 0.1.0 would take the mark of a rollback for the latest watermark, and start.
+    let version = if own.is_rolled_back() { own.min_version.max(ClusterVersion::SECOND) } else { own.min_version };
+    envelope::encode(MAGIC, version, |out| put_persisted_state(out, state))
 }
 
 #[cfg(test)]
@@ -44,7 +47,6 @@ mod tests {
     use std::fs;
 
     use sloop_replication::causality::ContextKey;
-    use sloop_replication::ids::ClusterVersion;
     use sloop_replication::membership::{BootInfo, ClusterState, admit};
     use sloop_wire::ring::ShardMap;
     use sloop_wire::types::ClusterId;
@@ -87,6 +89,13 @@ mod tests {
             fs::write(&path, &good[..cut]).unwrap();
             assert!(read(dir.path()).is_err(), "{cut} bytes");
         }
+    }
+
+    #[test]
+    fn first_release_cannot_open_a_directory_that_was_rolled_back() {
+        let mut state = state();
+        state.mark_rolled_back();
+        assert_eq!(encode(&state)[MAGIC.len()..][..4], 2_u32.to_le_bytes());
     }
 
     #[test]

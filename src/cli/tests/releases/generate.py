@@ -103,8 +103,13 @@ class Writer:
 
         assert self.node.redis(f"SET {stage}/string hello") == "+OK"
         assert self.node.redis(f"HSET {stage}/hash name ada year 1815") == ":2"
-        self.redis |= {f"GET {stage}/string": "hello", f"HMGET {stage}/hash name year": "[ada 1815]"}
-        self.written |= {f"=db0/{stage}/string", f"=db0/{stage}/hash"}
+        assert self.node.redis(f"ZADD {stage}/scores 2.5 ada -1 bob") == ":2"
+        self.redis |= {
+            f"GET {stage}/string": "hello",
+            f"HMGET {stage}/hash name year": "[ada 1815]",
+            f"ZRANGE {stage}/scores 0 -1 WITHSCORES": "[bob -1 ada 2.5]",
+        }
+        self.written |= {f"=db0/{stage}/{name}" for name in ["string", "hash", "scores"]}
 
 
 def wait_for_metric(nodes, name, condition):

@@ -80,7 +80,7 @@ pub struct Client {
     pub db: Database,
     /// The [tenant](Program::tenant) of its programs.
     pub tenant: u64,
-    /// Whether the cluster version is at least 2. Until then, the client creates only what sloop 0.1.0 understands.
+    /// Whether the cluster version is at least 2. Until then, it creates only values and programs that 0.1.0 decodes.
     pub has_second_version: bool,
     id: u64,
     name: Option<Box<[u8]>>,

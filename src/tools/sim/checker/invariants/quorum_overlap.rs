@@ -58,7 +58,7 @@ fn check_view(model: &Model, node: &NodeModel, view: &View) -> CheckResult {
 
 /// Returns the view that a node uses for reads, or `None` if the guarantee does not apply to the node.
 fn view_for_reads(node: &NodeModel) -> Option<&View> {
-    node.view.as_deref().filter(|view| node.is_alive && !node.is_removed && coordinates(view))
+    node.view.as_deref().filter(|view| node.is_alive && !node.is_removed && !node.is_view_lost && coordinates(view))
 }
 
 /// Whether a node with this view coordinates reads. A node that is not in the layout forwards them.

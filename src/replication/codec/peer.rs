@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! kind  request   body, after: number u64, hash u64 (the sender's layout), flags u8 (1 reads use that layout,
-//!                 2 restricted), GC round u32, timeout_ms u32
+//!                 2 restricted, 4 time), GC round u32, timeout_ms u32, [upper bound on the time u64]
 //! 0x21  merge     key, flags u8 (1 hint, 2 replaced, 8 pass on), [node u64], [replacements], [nodes],
 //!                 versions
 //! 0x22  fetch     key, flags u8 (1 digest known), [digest u64], flags u8 (1 before a write),
@@ -45,12 +45,13 @@
 //! 0xae  replicas  count u32, entries (nodes, kind u8, body of that response)
 //! 0xaf  outbid    ballot
 //! 0xc0  backlog   hints u64
+//! 0xc1  promise   upper bound on the time u64, flags u8 (1 present), [versions]
 //! 0xff  error     the request was not understood, and had no effect
 //!
 //! kind  both      body
 //! 0x2a  probe     flags u8 (1 bulk lane), send time u32, optional padding. It is echoed; id 0 reports progress
 //! ```
-//! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf and 0xc0. `sets` defines bitmaps and sets of
+//! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf, 0xc0 and 0xc1. `sets` defines bitmaps and sets of
 //! partitions, [`versions`](crate::causality::encoding) defines versions and replacements,
 //! [`entries`](crate::causality::entries) defines entries, and the other fields are those of the client protocol. Both
 //! sides are authenticated cluster members, so a frame in either direction may be as large as the largest client
@@ -123,9 +124,11 @@ const REWOUND: u8 = 0xad;
 const PER_REPLICA: u8 = 0xae;
 const OUTBID: u8 = 0xaf;
 const BACKLOG: u8 = 0xc0;
+const PROMISE: u8 = 0xc1;
 
 const READS_USE_LAYOUT: u8 = 1;
 const IS_RESTRICTED: u8 = 2;
+const HAS_TIME: u8 = 4;
 
 const IS_HINT: u8 = 1;
 const HAS_REPLACED: u8 = 2;
@@ -201,9 +204,16 @@ pub fn encode_peer_request(
     put_frame(out, id, |out| {
         out.put_u8(request_kind(request));
         put_layout_id(out, sender.layout);
-        out.put_u8(flag(sender.reads_use_layout, READS_USE_LAYOUT) | flag(sender.is_restricted, IS_RESTRICTED));
+        out.put_u8(
+            flag(sender.reads_use_layout, READS_USE_LAYOUT)
+                | flag(sender.is_restricted, IS_RESTRICTED)
+                | flag(sender.time_upper_bound.is_some(), HAS_TIME),
+        );
         out.put_u32_le(sender.gc_round);
         out.put_u32_le(timeout_ms);
+        if let Some(time) = sender.time_upper_bound {
+            out.put_u64_le(time.0);
+        }
         put_request_body(out, request);
     });
     let bytes = out.len() - start;
@@ -294,14 +304,15 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let body = &mut frame.body;
     let layout = get_layout_id(body)?;
-    let flags = body.flags("flags", READS_USE_LAYOUT | IS_RESTRICTED)?;
+    let flags = body.flags("flags", READS_USE_LAYOUT | IS_RESTRICTED | HAS_TIME)?;
+    let (gc_round, timeout_ms) = (body.u32("round")?, body.u32("timeout")?);
     let sender = SenderState {
         layout,
         reads_use_layout: flags & READS_USE_LAYOUT != 0,
         is_restricted: flags & IS_RESTRICTED != 0,
-        gc_round: body.u32("round")?,
+        gc_round,
+        time_upper_bound: if flags & HAS_TIME == 0 { None } else { Some(WallTime(body.u64("time")?)) },
     };
-    let timeout_ms = body.u32("timeout")?;
     let request = match frame.kind {
         MERGE => PeerRequest::Merge(get_merge(body)?),
         OFFER => PeerRequest::Offer(get_merge(body)?),
@@ -461,7 +472,7 @@ pub fn is_probe(frame: &Frame<'_>) -> bool {
 
 /// Whether the worker that sent this response is saturated.
 pub fn is_saturated(frame: &Frame<'_>) -> bool {
-    frame.kind & 0xf0 == STORED + SATURATED || frame.kind == BACKLOG + SATURATED
+    [STORED + SATURATED, BACKLOG + SATURATED].contains(&(frame.kind & 0xf0))
 }
 
 /// Appends the error for a request that was not understood. With [`CorrelationId::NONE`], it means that the framing is
@@ -481,6 +492,11 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
         PeerResponse::Backlog(hints) => {
             out.put_u8(BACKLOG);
             out.put_u64_le(*hints);
+        }
+        PeerResponse::Promise { register, time_upper_bound } => {
+            out.put_u8(PROMISE);
+            out.put_u64_le(time_upper_bound.0);
+            put_option(out, register.as_deref(), put_versions);
         }
         PeerResponse::DigestMatch => out.put_u8(DIGEST_MATCH),
         PeerResponse::Versions(versions) => {
@@ -550,6 +566,10 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
         WANTED => Ok(PeerResponse::Wanted(body.flag("flags")?)),
         ACK => Ok(PeerResponse::Ack),
         BACKLOG => Ok(PeerResponse::Backlog(body.u64("hints")?)),
+        PROMISE => Ok(PeerResponse::Promise {
+            time_upper_bound: WallTime(body.u64("time")?),
+            register: get_optional_versions(body)?,
+        }),
         DIGEST_MATCH => Ok(PeerResponse::DigestMatch),
         VERSIONS => Ok(PeerResponse::Versions(get_optional_versions(body)?)),
         REPLACED => Ok(PeerResponse::Replaced {

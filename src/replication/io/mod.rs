@@ -227,7 +227,7 @@ pub enum Mutation {
     Acceptor(Partition, AcceptorRecord),
 }
 
-/// The fencing information of an RPC. A replica rejects a request with an older layout or GC round than its own, and
+/// What an RPC tells about its sender. A replica rejects a request with an older layout or GC round than its own, and
 /// names its own in the rejection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct SenderState {
@@ -240,6 +240,8 @@ pub struct SenderState {
     pub is_restricted: bool,
     /// The partition's last garbage collection round for which the sender has drained, or 0 if there is none.
     pub gc_round: u32,
+    /// An upper bound on the current time, if the request is forwarded to a proposer. Needs cluster version 2.
+    pub time_upper_bound: Option<WallTime>,
 }
 
 /// A range scan of one partition. A listing is in key order, and any other scan in storage order ([`Scan::position`]).

@@ -49,10 +49,14 @@ fn vote(state: &mut ShardState, reply_to: ReplyTo, request: Vote, mut newest: Ke
         }
     };
     let response = match kind {
-        VoteKind::Prepare { known } if newest.as_ref().is_some_and(|newest| Some(newest.digest()) == known) => {
-            PeerResponse::DigestMatch
+        VoteKind::Prepare { known } => {
+            let register = newest.clone().filter(|newest| Some(newest.digest()) != known);
+            match state.time_upper_bound() {
+                Some(time_upper_bound) => PeerResponse::Promise { register, time_upper_bound },
+                None if register.is_none() && newest.is_some() => PeerResponse::DigestMatch,
+                None => PeerResponse::Versions(register),
+            }
         }
-        VoteKind::Prepare { .. } => PeerResponse::Versions(newest.clone()),
         VoteKind::Accept { register, .. } => {
             state.offers.on_merge(&key, &register);
             if let Some(refusal) = newest.as_deref().and_then(|stored| refusal(stored, &register)) {

@@ -7,6 +7,9 @@
 //! ```
 //! A local register of the current ballot is chosen whenever its key has no round, because a failed round ends the
 //! ballot. Any other register may not be chosen, however many replicas have it, so even a read has to rewrite it.
+//!
+//! A node cannot tell that a suspend has stopped both of its clocks. A TTL therefore starts only after another node has
+//! told the time since the request was sent: either by forwarding it, or by voting in a prepare.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,7 +27,7 @@ use super::tracker::QuorumTracker;
 use crate::causality::Ballot;
 use crate::collections::table::Table;
 use crate::collections::timers::Timers;
-use crate::ids::Lsn;
+use crate::ids::{ClusterVersion, Lsn};
 use crate::io::Cached;
 use crate::io::store::LocalStore;
 use crate::limits::MIN_BALLOT_DELAY;
@@ -84,6 +87,8 @@ struct Round {
     prepared: Option<QuorumReport>,
     /// The highest register that the prepare has found.
     highest: KeyVersions,
+    /// The highest upper bound on the time that a voter of the prepare has sent.
+    time_upper_bound: WallTime,
 }
 
 type Replies = SmallVec<[(Requester, Outcome); 1]>;
@@ -237,10 +242,15 @@ impl Proposer {
             state.store_hint(from, key.clone(), false);
         }
         let is_fenced = matches!(response, Ok(PeerResponse::Rejected(Rejection::StaleRound(_))));
+        let mut voter_time = WallTime::default();
         let (is_vote, register) = match response {
             Ok(PeerResponse::Stored) => (is_accept, None),
             Ok(PeerResponse::DigestMatch) => (!is_accept, None),
             Ok(PeerResponse::Versions(register)) => (!is_accept, register),
+            Ok(PeerResponse::Promise { register, time_upper_bound }) => {
+                voter_time = time_upper_bound;
+                (!is_accept, register)
+            }
             // Promising the higher ballot ends this one, and puts the next one above it.
             Ok(PeerResponse::Outbid(ballot)) if !state.wal_failed => {
                 _ = state.promise_to(state.ring.partition(key), ballot);
@@ -253,11 +263,12 @@ impl Proposer {
             _ => (false, None),
         };
         self.with_key(state, router, key, |active, cx| {
-            if let Some(Round { id, phase: Phase::Voting(tracker), highest, .. }) = &mut active.round
+            if let Some(Round { id, phase: Phase::Voting(tracker), highest, time_upper_bound, .. }) = &mut active.round
                 && *id == round
                 && tracker.request.is_accept() == is_accept
             {
                 *highest = later(highest.take(), register);
+                *time_upper_bound = voter_time.max(*time_upper_bound);
                 tracker.on_response(cx.state, from, is_vote);
                 if is_fenced {
                     // This shard now knows the GC round that it had forgotten in a restart, so it can try again itself.
@@ -405,6 +416,7 @@ impl ActiveKey {
             replies: Replies::new(),
             prepared: None,
             highest: None,
+            time_upper_bound: WallTime::default(),
         });
     }
 
@@ -444,14 +456,20 @@ impl ActiveKey {
             return newest;
         }
         let mut batch = Batch::new(base.as_deref(), record.floor, now);
-        batch.uncertainty = uncertainty;
+        let is_time_confirmed = round.requests.iter().chain(&self.waiters).all(|requester| {
+            let forwarder_time = cx.router.get(*requester).and_then(|pending| pending.forwarder_time);
+            forwarder_time.is_some_and(|time| uncertainty.widened_to(time, now) == uncertainty)
+        });
+        batch.uncertainty =
+            if is_time_confirmed { uncertainty } else { uncertainty.widened_to(round.time_upper_bound, now) };
         batch.interpreter = cx.shared.interpreter;
         batch.is_disk_full = cx.state.throttle.is_disk_full || cx.router.lacks_acceptors(cx.state, partition);
         let mut waiters = self.waiters.clone();
         round.replies = apply(cx, &mut batch, &mut waiters, &round.requests);
         let needs_accept = batch.is_changed() || !is_chosen;
-        if !needs_accept && round.prepared.is_none() {
-            // Another proposer may have changed the key, so even a refusal needs a majority.
+        let needs_time = batch.has_ttl_request && !is_time_confirmed && cx.state.view.version >= ClusterVersion::SECOND;
+        // Another proposer may have changed the key, so even a refusal needs a majority. A TTL needs a voter's time.
+        if (!needs_accept || needs_time) && round.prepared.is_none() {
             round.replies.clear();
             self.prepare(cx, ballot, &newest);
             return newest;

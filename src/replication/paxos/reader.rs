@@ -182,7 +182,7 @@ impl Reader {
             result.quorum.hedged |= read.hedged_to.is_some();
             state.reply(requester, Ok(Reply::Read(result)));
         } else if read.is_from_client() {
-            router.on_request(state, read.reply_to, read.key.clone(), Request::Get(Get::new(read.key)));
+            router.on_request(state, read.reply_to, read.key.clone(), Request::Get(Get::new(read.key)), None);
         } else {
             let rejection =
                 if matches!(read.phase, Phase::Loading) { Rejection::NoData } else { Rejection::Unconfirmed };

@@ -19,7 +19,7 @@ use sloop_wire::message::{OperationNumber, Outcome, Refusal, Reply, Request, Sen
 use sloop_wire::request::request_bytes;
 use sloop_wire::ring::Partition;
 use sloop_wire::timeouts::{BYPASS_DELAY, PING_INTERVAL, ROUTE_RETRY_DELAY, YIELD_TIME};
-use sloop_wire::types::{ActorId, Instant, Key, NodeId};
+use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 
 use super::writers::{Writers, check_client_id};
 use crate::collections::timers::Timers;
@@ -59,7 +59,9 @@ pub(super) struct Pending {
     arrived_at: Instant,
     /// Until when a waiting put-if-absent may stay in the queue. The rest of its time is for the round that refuses it.
     pub(super) waits_until: Instant,
-    /// Whether its programs have run here. If they changed nothing, they run again after a prepare.
+    /// The upper bound on the time that came with the request, if it was forwarded.
+    pub(super) forwarder_time: Option<WallTime>,
+    /// Whether its programs have run here. They run again if the round then turns out to need a prepare.
     pub(super) is_admitted: Cell<bool>,
     /// From this time on, the request gets no further attempt. A longer deadline is for the attempt in progress.
     retries_until: Instant,
@@ -106,7 +108,14 @@ impl Router {
     }
 
     /// Starts a request for a linearizable key, from a client or forwarded by a peer.
-    pub(crate) fn on_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, key: Key, mut request: Request) {
+    pub(crate) fn on_request(
+        &mut self,
+        state: &mut ShardState,
+        reply_to: ReplyTo,
+        key: Key,
+        mut request: Request,
+        forwarder_time: Option<WallTime>,
+    ) {
         let bytes = request.value_bytes();
         if let Err(error) = request.validate() {
             return state.reply(reply_to.requester, Err(error));
@@ -130,6 +139,7 @@ impl Router {
             key,
             arrived_at: now,
             waits_until,
+            forwarder_time,
             is_admitted: Cell::new(false),
             retries_until: if is_bulk { reply_to.arrival.deadline } else { waits_until + DEFAULT_TIMEOUT },
             is_bulk,

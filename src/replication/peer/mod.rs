@@ -92,7 +92,8 @@ pub struct Vote {
 /// The two phases of Paxos.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VoteKind {
-    /// Return the newest register. Answered like [`PeerRequest::Fetch`].
+    /// Return the newest register. Answered by [`PeerResponse::Promise`], or like [`PeerRequest::Fetch`] before cluster
+    /// version 2.
     Prepare {
         /// The digest of the proposer's register.
         known: Option<u64>,
@@ -370,6 +371,13 @@ pub enum PeerResponse {
     /// For [`GcStep::Agree`], whether the receiver holds each key with the given digest. For every other step, one flag
     /// that says whether the step is complete. For [`GcStep::Fence`], a flag for each key follows it.
     Gc(Vec<bool>),
+    /// A vote for a prepare. Needs cluster version 2.
+    Promise {
+        /// The receiver's register, unless it has none or the same as the sender.
+        register: Option<Arc<VersionSet>>,
+        /// An upper bound on the current time.
+        time_upper_bound: WallTime,
+    },
     /// The receiver does not vote, because it has promised this higher ballot, or has a higher register of it.
     Outbid(Ballot),
     /// For [`PeerRequest::CountHints`], the number of hints that the target should wait for.

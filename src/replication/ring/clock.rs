@@ -88,6 +88,12 @@ impl Uncertainty {
     /// The uncertainty of a node that knows too few clocks to bound the time.
     pub const UNBOUNDED: Uncertainty = Uncertainty { ahead_ms: u64::MAX, behind_ms: u64::MAX };
 
+    /// Widens the uncertainty of the cluster time `now`, to include another node's `upper_bound` on the time.
+    pub(crate) fn widened_to(self, upper_bound: WallTime, now: WallTime) -> Uncertainty {
+        let behind_ms = upper_bound.0.saturating_sub(now.0) / 1_000 * 1_000;
+        Uncertainty { behind_ms: self.behind_ms.max(behind_ms), ..self }
+    }
+
     /// Returns whether `expires_at` has passed by the cluster time `now`, but may not really have.
     pub(crate) fn is_end_uncertain(self, expires_at: WallTime, now: WallTime) -> bool {
         now.0.checked_sub(expires_at.0).is_some_and(|ago_ms| ago_ms < self.ahead_ms)
@@ -118,6 +124,13 @@ mod tests {
         let behind = Uncertainty { ahead_ms: 0, behind_ms: 3_000 };
         assert_eq!([ttl_ms(behind, 59_000), ttl_ms(behind, 60_000)], [None, Some(63_000)]);
         assert_eq!([ttl_ms(Uncertainty::default(), 1), ttl_ms(Uncertainty::UNBOUNDED, 900_000)], [Some(1), None]);
+    }
+
+    #[test]
+    fn later_time_of_a_peer_widens_the_uncertainty() {
+        let own = Uncertainty { ahead_ms: 0, behind_ms: 1_000 };
+        let behind_ms = |offset_ms| own.widened_to(NOW.offset_by(offset_ms), NOW).behind_ms;
+        assert_eq!([-5_000, 1_999, 15_400].map(behind_ms), [1_000, 1_000, 15_000]);
     }
 
     #[test]

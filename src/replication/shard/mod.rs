@@ -403,7 +403,7 @@ impl Shard {
                 paxos.reader.start(state, store, &mut paxos.router, reply_to, key);
             }
             // Only the store of the proposer matters, which may be another node.
-            (Some(key), _) => paxos.router.on_request(state, reply_to, key, request),
+            (Some(key), _) => paxos.router.on_request(state, reply_to, key, request, None),
             (None, None) => coordinator.on_request(state, store, reply_to, request),
             (None, Some(AdmissionError::Overloaded { .. })) => state.refuse(reply_to.requester, Refusal::DiskBacklog),
             (None, Some(error)) => match request.validate() {
@@ -453,7 +453,7 @@ impl Shard {
         }
         match request {
             PeerRequest::Forward(request) => match linearizable_key(&request) {
-                Some(key) => paxos.router.on_request(state, reply_to, key, *request),
+                Some(key) => paxos.router.on_request(state, reply_to, key, *request, sender.time_upper_bound),
                 None => coordinator.on_forwarded(state, store, reply_to, *request),
             },
             PeerRequest::Vote(vote) => acceptor::on_request(state, store, reply_to, vote),

@@ -49,7 +49,7 @@ use crate::causality::dedup::DedupTable;
 use crate::causality::{AcceptorRecord, ContextKey, Register, VersionSet};
 use crate::collections::table::Table;
 use crate::hints::HintTable;
-use crate::ids::Lsn;
+use crate::ids::{ClusterVersion, Lsn};
 use crate::io::event::Event;
 use crate::io::stats::Stats;
 use crate::io::{Effect, Effects, Hint, Mutation};
@@ -215,6 +215,13 @@ impl ShardState {
     /// Returns the cluster time, on which all nodes agree to within about a second. Timestamps and TTLs use it.
     pub(crate) fn cluster_time(&self) -> WallTime {
         self.view.clock.time_at(self.now)
+    }
+
+    /// Returns an upper bound on the current time, for a proposer to check its own against. Returns `None` before
+    /// cluster version 2, whose messages carry it.
+    pub(crate) fn time_upper_bound(&self) -> Option<WallTime> {
+        let behind_ms = self.view.clock.uncertainty_at(self.now).behind_ms;
+        (self.view.version >= ClusterVersion::SECOND).then(|| WallTime(self.cluster_time().0.saturating_add(behind_ms)))
     }
 
     /// Replaces the cluster view, and returns the previous one.

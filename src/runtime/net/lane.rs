@@ -71,7 +71,9 @@ pub fn value_bytes(response: &PeerResponse) -> usize {
         PeerResponse::Page(page) => page.entries.iter().map(|(_, versions)| versions.bytes()).sum(),
         PeerResponse::Acceptors(_) | PeerResponse::PerReplica(_) => 0,
         PeerResponse::Pulled(page) => page.entries.bytes(),
-        PeerResponse::Versions(versions) => versions.as_ref().map_or(0, |versions| versions.bytes()),
+        PeerResponse::Versions(versions) | PeerResponse::Promise { register: versions, .. } => {
+            versions.as_ref().map_or(0, |versions| versions.bytes())
+        }
         PeerResponse::Replaced { versions: set, .. } => set.bytes(),
         PeerResponse::Outcome(outcome) => batch::value_bytes(outcome),
     }

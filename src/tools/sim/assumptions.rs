@@ -7,7 +7,7 @@
 //! 4. No node runs from an old disk image: [`may_roll_back`]. A node with an empty disk always has its `join` list.
 //!
 //! Clocks may be wrong. The guarantees that depend on them hold to within [`clock_error`], except that a linearizable
-//! key expires at most 2 s early until half of the clocks have been wrong.
+//! key expires at most 2 s early until half of the clocks have been wrong. Only one node's wall clock ever stops.
 //!
 //! Paxos defends itself against breaches of 3 and 4. Runs that have nothing but calls on linearizable keys test those
 //! defences, and their histories must be just as correct.

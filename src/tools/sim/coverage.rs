@@ -59,6 +59,7 @@ points! {
         ControlPause "control thread paused",
         CorePause "core paused",
         Suspend "machine suspended",
+        WallClockStop "machine suspended with its wall clock",
         Restart "process restarted cleanly",
         Rolling "rolling restart",
         CutOneWay "link cut in one direction",

@@ -175,7 +175,10 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
         PeerResponse::Ack => "ack".to_owned(),
         PeerResponse::DigestMatch => "digest matches".to_owned(),
         PeerResponse::Versions(None) => "nothing".to_owned(),
-        PeerResponse::Versions(Some(stored)) => format!("has {}", versions(stored)),
+        PeerResponse::Promise { register: None, .. } => "has nothing else".to_owned(),
+        PeerResponse::Versions(Some(stored)) | PeerResponse::Promise { register: Some(stored), .. } => {
+            format!("has {}", versions(stored))
+        }
         PeerResponse::Outcome(forwarded) => outcome(forwarded),
         PeerResponse::Rejected(Rejection::LayoutMismatch(layout)) => {
             format!("rejected: the current layout is {}", layout.number)

@@ -615,9 +615,15 @@ fn peer_request() -> BoxedStrategy<PeerRequest> {
 }
 
 pub(super) fn envelope() -> BoxedStrategy<PeerEnvelope> {
-    (layout_id(), any::<(bool, bool, u32, u32)>(), peer_request())
-        .prop_map(|(layout, (reads_use_layout, is_restricted, gc_round, timeout_ms), request)| PeerEnvelope {
-            sender: SenderState { layout, reads_use_layout, is_restricted, gc_round },
+    (layout_id(), any::<(bool, bool, u32, u32, Option<u64>)>(), peer_request())
+        .prop_map(|(layout, (reads_use_layout, is_restricted, gc_round, timeout_ms, time), request)| PeerEnvelope {
+            sender: SenderState {
+                layout,
+                reads_use_layout,
+                is_restricted,
+                gc_round,
+                time_upper_bound: time.map(WallTime),
+            },
             timeout_ms,
             request,
         })
@@ -661,6 +667,8 @@ pub(super) fn peer_response() -> BoxedStrategy<PeerResponse> {
         ballot().prop_map(PeerResponse::Outbid),
         (any::<u32>(), digests()).prop_map(|(by_ms, digests)| PeerResponse::Rewound { by_ms, digests: digests.into() }),
         option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Versions),
+        (option::of(versions().prop_map(Arc::new)), any::<u64>())
+            .prop_map(|(register, time)| PeerResponse::Promise { register, time_upper_bound: WallTime(time) }),
         outcome().prop_map(|outcome| PeerResponse::Outcome(Box::new(outcome))),
     ]
     .boxed()

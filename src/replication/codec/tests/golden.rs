@@ -41,6 +41,7 @@ const SENDER: SenderState = SenderState {
     reads_use_layout: true,
     is_restricted: false,
     gc_round: 2,
+    time_upper_bound: None,
 };
 
 /// The result of decoding some bytes and comparing the message with the expected sample.
@@ -113,8 +114,8 @@ impl Sample {
         Sample::frame(format!("response/{name}"), bytes, MAX_RESPONSE_FRAME_BYTES, decode_response, response)
     }
 
-    fn peer_request(name: &str, request: PeerRequest) -> Sample {
-        let envelope = PeerEnvelope { sender: SENDER, timeout_ms: 1_500, request };
+    fn peer_request(name: &str, sender: SenderState, request: PeerRequest) -> Sample {
+        let envelope = PeerEnvelope { sender, timeout_ms: 1_500, request };
         let bytes = peer_request_frame(&envelope);
         Sample::frame(format!("peer-request/{name}"), bytes, MAX_PEER_FRAME_BYTES, decode_peer_request, envelope)
     }
@@ -550,7 +551,10 @@ fn peer_requests() -> Vec<Sample> {
         ("gc-hide", gc(GcStep::Hide(vec![true, false, true]))),
         ("gc-purge", gc(GcStep::Purge(vec![false; 9]))),
     ];
-    all.into_iter().map(|(name, request)| Sample::peer_request(name, request)).collect()
+    let sender = SenderState { time_upper_bound: Some(WallTime(0x1234)), ..SENDER };
+    let forward = PeerRequest::Forward(Box::new(Request::Get(Get::new(key("=k")))));
+    let with_time = Sample::peer_request("forward-time", sender, forward);
+    all.into_iter().map(|(name, request)| Sample::peer_request(name, SENDER, request)).chain([with_time]).collect()
 }
 
 fn peer_responses() -> Vec<Sample> {
@@ -574,6 +578,7 @@ fn peer_responses() -> Vec<Sample> {
         ("per-replica", Ok(PeerResponse::PerReplica(per_replica))),
         ("wanted", Ok(PeerResponse::Wanted(true))),
         ("backlog", Ok(PeerResponse::Backlog(9))),
+        ("promise", Ok(PeerResponse::Promise { register: None, time_upper_bound: WallTime(0x1234) })),
         ("outbid", Ok(PeerResponse::Outbid(BALLOT))),
         ("ack", Ok(PeerResponse::Ack)),
         ("digest-match", Ok(PeerResponse::DigestMatch)),

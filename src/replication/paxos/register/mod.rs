@@ -46,6 +46,8 @@ pub(crate) struct Batch<'a> {
     expires_at: Option<WallTime>,
     now: WallTime,
     is_changed: bool,
+    /// Whether a request has asked for a TTL.
+    pub(super) has_ttl_request: bool,
     /// The revision, and the size of the value in bytes, that the batch started with.
     base: (u64, usize),
     /// Whether to refuse the writes after which the register would not [fit the reserve](Batch::fits_reserve).
@@ -73,6 +75,7 @@ impl<'a> Batch<'a> {
             expires_at: None,
             now,
             is_changed: false,
+            has_ttl_request: false,
             base: (floor.revision, 0),
             is_disk_full: false,
             uncertainty: Uncertainty::default(),
@@ -303,6 +306,7 @@ impl<'a> Batch<'a> {
         let output =
             interpreter.run(program, self.now, &mut |request| copy.execute(request, &mut OperationResult::default()));
         self.clock_error = self.clock_error.take().or(copy.clock_error);
+        self.has_ttl_request |= copy.has_ttl_request;
         if output.is_ok() && (&copy.value, copy.expires_at) != (&self.value, self.expires_at) {
             result.verdict = self.write(copy.value, copy.expires_at);
         }
@@ -318,6 +322,7 @@ impl<'a> Batch<'a> {
         is_if_absent: bool,
     ) -> Result<Option<WallTime>, ServerError> {
         let Some(expires_at) = resolve_expiry(options, true, self.now)? else { return Ok(None) };
+        self.has_ttl_request = true;
         let error = match (self.uncertainty.lease_end(expires_at, self.now), self.lease_from_future()) {
             (None, _) => ServerError::ClocksDisagree,
             (_, Some(error)) if is_if_absent => error,

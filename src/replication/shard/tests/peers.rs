@@ -60,6 +60,7 @@ fn gateway_passes_on_the_coordinators_gc_round() {
         reads_use_layout: true,
         is_restricted: false,
         gc_round: 1,
+        time_upper_bound: None,
     };
     let mut handle = |input| {
         let mut effects = Effects::new();

@@ -155,6 +155,7 @@ impl ShardState {
             let is_gateway = matches!(purpose, RpcPurpose::ToGateway(..));
             self.peers.on_request(peer, if is_gateway { due_at + EXTRA_REPLICA_WAIT } else { due_at });
         }
+        let time_upper_bound = if matches!(purpose, RpcPurpose::Propose(..)) { self.time_upper_bound() } else { None };
         let sent_at = self.now.instant;
         self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at, due_at, is_prompt, purpose });
         let sender = options.sender.unwrap_or_else(|| SenderState {
@@ -162,6 +163,7 @@ impl ShardState {
             reads_use_layout: self.view.reads_use_newest(),
             is_restricted: self.view.is_restricted(self.view.me, partition),
             gc_round: self.fences.drained_round(partition),
+            time_upper_bound,
         });
         let timeout = options.timeout.max(PEER_REQUEST_TIMEOUT);
         let is_offered = traffic != Traffic::Request || options.is_repeat;
@@ -251,7 +253,10 @@ impl ShardState {
         match response {
             Ok(PeerResponse::Rejected(Rejection::Timeout)) => self.peers.on_timeout(request.peer, self.now.instant),
             Ok(response) => {
-                let is_read = matches!(response, PeerResponse::Versions(_) | PeerResponse::DigestMatch);
+                let is_read = matches!(
+                    response,
+                    PeerResponse::Versions(_) | PeerResponse::DigestMatch | PeerResponse::Promise { .. }
+                );
                 let latency = self.now.instant.since(request.sent_at).saturating_sub(self.rtt(request.to));
                 self.peers.on_response(request.peer, is_read.then_some(latency));
                 self.pings.on_response(request.peer, self.now.instant);

@@ -64,6 +64,16 @@ pub enum Request {
     Touch { ttl_ms: Option<u64> },
 }
 
+impl Request {
+    /// Returns the time to live that the request asks for, in milliseconds.
+    pub fn ttl_ms(&self) -> Option<u64> {
+        match *self {
+            Request::Put { ttl_ms, .. } | Request::Add { ttl_ms, .. } | Request::Touch { ttl_ms } => ttl_ms,
+            _ => None,
+        }
+    }
+}
+
 /// The precondition of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -214,12 +224,7 @@ impl Request {
 impl Operation {
     /// Returns the earliest and the latest time at which the TTL of this write ends, or `u64::MAX` for never.
     pub(crate) fn expiry(&self, error: ExpiryError) -> (u64, u64) {
-        let (Request::Put { ttl_ms: Some(ttl_ms), .. }
-        | Request::Add { ttl_ms: Some(ttl_ms), .. }
-        | Request::Touch { ttl_ms: Some(ttl_ms) }) = self.request
-        else {
-            return (u64::MAX, u64::MAX);
-        };
+        let Some(ttl_ms) = self.request.ttl_ms() else { return (u64::MAX, u64::MAX) };
         let ttl = ttl_ms.saturating_mul(1_000);
         let [early, late] = [error.early, error.late].map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
         let end = if self.reply.is_some() { self.end } else { u64::MAX };

@@ -59,9 +59,15 @@ impl Checker {
     pub(super) fn on_wrong_clock(&mut self, node: NodeIndex) {
         self.model.wrong_clocks.insert(node);
         let mut views = self.model.nodes.iter().filter_map(|node| node.view.as_deref());
-        if !views.all(|view| self.model.are_most_clocks_correct(view)) {
+        if !views.all(|view| self.model.guarantees_leases(view)) {
             self.history.timeline.lease_error = Duration::MAX;
         }
+    }
+
+    /// Records that a suspend stops both clocks of a node.
+    pub(super) fn on_stopped_wall_clock(&mut self, node: NodeIndex) {
+        self.model.stopped_wall_clocks.insert(node);
+        self.on_wrong_clock(node);
     }
 
     /// Passes an observation to the invariants, without changing the model.
@@ -193,7 +199,7 @@ impl Checker {
     pub(super) fn on_view_change(&mut self, now: Instant, node: NodeIndex, view: &Arc<View>) {
         self.observe(now, &Observation::ViewChanged { node, view });
         self.model.set_view(node, now, view);
-        if !self.model.are_most_clocks_correct(view) {
+        if !self.model.guarantees_leases(view) {
             self.history.timeline.lease_error = Duration::MAX;
         }
     }

@@ -24,6 +24,15 @@ pub(crate) struct Clock {
     suspended_ms: u64,
 }
 
+/// A suspend of a machine.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Suspend {
+    /// The virtual time at which it began.
+    pub since: Instant,
+    /// Whether the wall clock is behind afterwards, as when a hypervisor has paused a virtual machine.
+    pub stops_wall_clock: bool,
+}
+
 impl Clock {
     /// Sets the offset of the wall clock, in milliseconds.
     pub(crate) fn jump(&mut self, offset_ms: i64) {
@@ -31,12 +40,14 @@ impl Clock {
     }
 
     /// Makes the monotonic clock continue from where it was at the virtual time `since`, as it does when a machine
-    /// resumes from a suspend. The wall clock is unaffected.
-    pub(crate) fn on_suspended(&mut self, now: Instant, since: Instant) {
+    /// resumes from a suspend.
+    pub(crate) fn on_suspended(&mut self, now: Instant, Suspend { since, stops_wall_clock }: Suspend) {
         let lost_ms = self.instant(now).since(self.instant(since)).as_millis() as u64;
         self.base = self.instant(now).saturating_sub(Duration::from_millis(lost_ms));
         self.base_at = now;
-        self.suspended_ms += lost_ms;
+        if !stops_wall_clock {
+            self.suspended_ms += lost_ms;
+        }
     }
 
     /// Sets the drift of both clocks, in parts per million. A positive drift makes them run fast.
@@ -94,11 +105,13 @@ mod tests {
     }
 
     #[test]
-    fn suspend_stops_only_the_monotonic_clock() {
-        let mut clock = Clock::default();
-        clock.on_suspended(Instant(5_000_000), Instant(1_000_000));
-        let Now { instant, wall } = clock.now(Instant(6_000_000));
-        assert_eq!((instant, wall), (Instant(2_000_000), WallTime(START_WALL_TIME_MS + 6_000)));
+    fn suspend_stops_one_clock_or_both() {
+        for (stops_wall_clock, wall_ms) in [(false, 6_000), (true, 2_000)] {
+            let mut clock = Clock::default();
+            clock.on_suspended(Instant(5_000_000), Suspend { since: Instant(1_000_000), stops_wall_clock });
+            let Now { instant, wall } = clock.now(Instant(6_000_000));
+            assert_eq!((instant, wall), (Instant(2_000_000), WallTime(START_WALL_TIME_MS + wall_ms)));
+        }
     }
 
     proptest! {

@@ -27,6 +27,7 @@ use std::time::Duration;
 use sloop_replication::ring::View;
 use sloop_wire::ring::ShardMap;
 
+use self::clock::Suspend;
 use self::env::Endpoint;
 pub(super) use self::env::{Env, NetworkFaults};
 use self::network::LINK_TIMEOUT;
@@ -149,14 +150,18 @@ impl Cluster {
             PauseScope::Worker(_) => CoveragePoint::CorePause,
         };
         self.start_fault(index, fault);
-        self.start_pause(index, Pause { scope, queued: Vec::new(), suspended_at: None });
+        self.start_pause(index, Pause { scope, queued: Vec::new(), suspend: None });
     }
 
     /// Suspends a node's machine. Until it resumes, its monotonic clock stands still and it receives no gossip.
-    pub(super) fn suspend(&mut self, index: NodeIndex) {
-        self.start_fault(index, CoveragePoint::Suspend);
+    pub(super) fn suspend(&mut self, index: NodeIndex, stops_wall_clock: bool) {
+        if stops_wall_clock {
+            self.env.checker.on_stopped_wall_clock(index);
+        }
+        self.start_fault(index, if stops_wall_clock { CoveragePoint::WallClockStop } else { CoveragePoint::Suspend });
         self.env.checker.history.have_clocks_stopped = true;
-        self.start_pause(index, Pause { scope: PauseScope::All, queued: Vec::new(), suspended_at: Some(self.env.now) });
+        let suspend = Some(Suspend { since: self.env.now, stops_wall_clock });
+        self.start_pause(index, Pause { scope: PauseScope::All, queued: Vec::new(), suspend });
     }
 
     fn start_pause(&mut self, index: NodeIndex, pause: Pause) {
@@ -184,9 +189,9 @@ impl Cluster {
         model.is_paused = false;
         model.resumed_at = self.env.now;
         let Some(mut paused) = self.nodes[index].paused.take() else { return };
-        if let Some(since) = paused.suspended_at {
+        if let Some(suspend) = paused.suspend {
             model.clock_stopped_until = Some(self.env.now);
-            self.env.endpoints[index].clock.on_suspended(self.env.now, since);
+            self.env.endpoints[index].clock.on_suspended(self.env.now, suspend);
             paused.queued.retain(|event| !matches!(event, Event::Members(_, _, MembersEvent::Packet(..))));
         }
         let was_removed = if self.nodes[index].is_removed { ", and was removed" } else { "" };

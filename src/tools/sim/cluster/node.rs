@@ -24,8 +24,9 @@ use sloop_store::keyspace::KeyspaceError;
 use sloop_store::wal::SpareSegment;
 use sloop_store::{PartitionKey, TreeMap, keyspace};
 use sloop_wire::ring::{Partition, ShardMap};
-use sloop_wire::types::{ActorId, CoreId, Instant, Key, NodeId};
+use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
 
+use super::clock::Suspend;
 use super::control::SimControl;
 use super::disk::SimStorage;
 use super::env::{Env, address};
@@ -428,8 +429,8 @@ pub(crate) struct Pause {
     pub scope: PauseScope,
     /// The events that have arrived during the pause.
     pub queued: Vec<Event>,
-    /// When the machine was suspended, if that is the cause of the pause.
-    pub suspended_at: Option<Instant>,
+    /// The suspend of the machine, if that is the cause of the pause.
+    pub suspend: Option<Suspend>,
 }
 
 impl Pause {

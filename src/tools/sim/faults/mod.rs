@@ -342,11 +342,7 @@ impl Faults<'_> {
     fn inject_clock_fault(&mut self) {
         let Some(mut index) = self.random_node() else { return };
         if self.cluster.env.rng.per_mille(250) {
-            self.cluster.suspend(index);
-            // Unlike other faults, a short suspend would show nothing.
-            let time = self.cluster.env.rng.duration(SUSPEND_TIME.0, SUSPEND_TIME.1);
-            self.cluster.active_faults += 1;
-            return self.cluster.env.schedule(time, Event::World(WorldEvent::EndFault(FaultEnd::Resume(index))));
+            return self.suspend(index, false);
         }
         let members = self.cluster.members().len();
         let env = &mut self.cluster.env;
@@ -355,6 +351,9 @@ impl Faults<'_> {
         if 2 * (wrong.len() + 1) >= members && env.rng.per_mille(850) {
             let Some(&same) = wrong.iter().find(|other| self.cluster.nodes[**other].paused.is_none()) else { return };
             index = same;
+        }
+        if env.checker.model.stopped_wall_clocks.iter().all(|other| *other == index) && env.rng.per_mille(350) {
+            return self.suspend(index, true);
         }
         env.checker.on_wrong_clock(index);
         let max_offset_ms = if env.rng.per_mille(250) { MIN_SETBACK_MS / 2 } else { MAX_CLOCK_OFFSET_MS };
@@ -371,6 +370,14 @@ impl Faults<'_> {
             env.endpoints[index].clock.drift(env.now, drift_ppm);
             self.cluster.start_fault(index, CoveragePoint::ClockDrift);
         }
+    }
+
+    fn suspend(&mut self, index: NodeIndex, stops_wall_clock: bool) {
+        self.cluster.suspend(index, stops_wall_clock);
+        // Unlike other faults, a short suspend would show nothing.
+        let time = self.cluster.env.rng.duration(SUSPEND_TIME.0, SUSPEND_TIME.1);
+        self.cluster.active_faults += 1;
+        self.cluster.env.schedule(time, Event::World(WorldEvent::EndFault(FaultEnd::Resume(index))));
     }
 
     /// Returns the median of the members' wall clocks, or the earlier of the two in the middle.

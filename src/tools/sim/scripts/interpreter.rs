@@ -199,7 +199,10 @@ impl Script {
                 self.each(&[node], |world, index| world.cluster.pause(index, PauseScope::Control))
             }
             ["pause", nodes @ ..] => self.each(nodes, |world, index| world.cluster.pause(index, PauseScope::All)),
-            ["suspend", node] => self.each(&[node], |world, index| world.cluster.suspend(index)),
+            ["suspend", node] => self.each(&[node], |world, index| world.cluster.suspend(index, false)),
+            ["suspend", node, "with", "its", "wall", "clock"] => {
+                self.each(&[node], |world, index| world.cluster.suspend(index, true))
+            }
             ["resume", nodes @ ..] => self.each(nodes, |world, index| world.cluster.resume(index)),
             ["lose", "the", "disk", "of", node] => self.each(&[node], |world, index| world.cluster.lose_disk(index)),
             ["fill", "the", "disk", "of", nodes @ ..] => {

@@ -22,7 +22,8 @@
 //! > kill replica2 replica3 / stop replica2 replica3 / start replica2 replica3
 //! > drain replica2              the first step of a shutdown, which fails the waiting puts
 //! > give up at replica2         its clients hang up, which withdraws their writes
-//! > pause replica2 / pause the membership of replica2 / suspend replica2 / resume replica2
+//! > pause replica2 / pause the membership of replica2 / resume replica2
+//! > suspend replica2 / suspend replica2 with its wall clock
 //! > cut replica1 from replica2 replica3 / clog replica1 to replica2 / slow replica1 to replica2 by 1s / heal
 //! > cut the region of replica1 / drop replica1 to replica2 replica3 (a cut in one direction)
 //! > power off replica2 / take an image of replica2 / restore replica2 (kills it, and puts the image on its disk)

@@ -1,7 +1,9 @@
 //! The cost of linearizable keys in a healthy cluster. A request that has its key to itself takes one round of messages
 //! if the key was last written in the current ballot, and at most two otherwise. A get in the current ballot writes
-//! nothing. The ballot must not change without a fault, so any write since the cluster became healthy is in it. The
-//! exception is a higher promise that an earlier fault has left on a minority, where it may go unnoticed for long.
+//! nothing. A write with a TTL may take two rounds unless it was forwarded.
+//!
+//! The ballot must not change without a fault, so any write since the cluster became healthy is in it. The exception is
+//! a higher promise that an earlier fault has left on a minority, where it may go unnoticed for long.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,6 +15,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId};
 
 use super::{Call, CheckResult, Coverage, CoveragePoint, Instant, Invariant, Model, Observation, fail_on_key};
+use crate::checker::calls;
 
 /// Time for which a round may outlive a request that has failed.
 const LINGER: Duration = Duration::from_secs(3);
@@ -109,7 +112,10 @@ impl RoundTrips {
         let is_cheap_read = !call.request.is_write() && (is_current || base.is_none());
         // The key may reject the operation number that the node has chosen, for example after a clock has jumped.
         let may_renumber = call.request.is_write() && call.request.operation().is_none();
-        let max_rounds = 1 + usize::from(!is_current) + usize::from(may_renumber);
+        let is_forwarded = base.is_some_and(|base| base.proposer != call.node);
+        let asks_for_time =
+            calls::request(&call.request).ttl_ms().is_some() && !(is_forwarded && model.wrong_clocks.is_empty());
+        let max_rounds = 1 + usize::from(!is_current || asks_for_time) + usize::from(may_renumber);
         if prepares + accepts <= max_rounds && !(is_cheap_read && accepts > 0) {
             return Ok(());
         }

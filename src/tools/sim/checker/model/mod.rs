@@ -43,8 +43,10 @@ pub(crate) struct Model {
     pub slow: Option<(NodeIndex, Instant)>,
     /// The median of all wall clocks, or `None` if some node may not have measured it yet.
     pub cluster_time: Option<WallTime>,
-    /// The nodes whose clock has ever jumped or drifted.
+    /// The nodes whose wall clock has ever jumped, drifted or stopped.
     pub wrong_clocks: BTreeSet<NodeIndex>,
+    /// Those of them whose wall clock has stopped during a suspend.
+    pub stopped_wall_clocks: BTreeSet<NodeIndex>,
 }
 
 /// A client request in flight.
@@ -192,6 +194,7 @@ impl Model {
             slow: None,
             cluster_time: None,
             wrong_clocks: BTreeSet::new(),
+            stopped_wall_clocks: BTreeSet::new(),
         }
     }
 
@@ -360,11 +363,13 @@ impl Model {
         self.changed_at + quiet < time && !self.is_changing() && members.all(|node| node.is_healthy_since(time, quiet))
     }
 
-    /// Whether only a minority of the members in a view has ever had a wrong clock.
-    pub(crate) fn are_most_clocks_correct(&self, view: &View) -> bool {
+    /// Whether only a minority of the members in a view has ever had a wrong clock, and every proposer whose wall clock
+    /// has stopped must ask a node whose has not.
+    pub(crate) fn guarantees_leases(&self, view: &View) -> bool {
         let members = view.members.iter().filter(|member| !member.is_removed);
         let is_wrong = |id: NodeId| self.wrong_clocks.iter().any(|index| self.nodes[*index].id == id);
         2 * members.clone().filter(|member| is_wrong(member.node)).count() < members.count()
+            && self.stopped_wall_clocks.len() < view.layout.replica_count().min(2)
     }
 
     /// Whether any running node knows of a layout change in progress.

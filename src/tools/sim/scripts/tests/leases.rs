@@ -21,6 +21,53 @@ fn resumed_node_grants_a_full_lease() {
     );
 }
 
+/// One of the three is the key's proposer. It gets the write from its own client, or from a node that forwards it.
+#[test]
+fn node_whose_wall_clock_has_stopped_grants_a_full_lease() {
+    for write in ["put =db0/k 2 if-absent", "add =db0/k 2 as-program"] {
+        for (suspended, asked) in [(1, 1), (1, 2), (2, 2), (2, 3), (3, 3), (3, 1)] {
+            check(&format!(
+                "cluster linearizable
+                 > wait 5s
+                 > put =db0/k 1 at replica1 -> written
+                 > delete =db0/k at replica1
+                 > suspend replica{suspended} with its wall clock
+                 > wait 5s
+                 > resume replica{suspended}
+                 > {write} ttl=12s at replica{asked}
+                 > wait 10s
+                 > get =db0/k at replica2 -> found 2
+                 > wait 4s
+                 > get =db0/k at replica2 -> found nothing"
+            ));
+        }
+    }
+}
+
+/// To replica1, which remembers the clock of replica3, the two faults look alike.
+#[test]
+fn remembered_clock_does_not_outvote_a_later_one() {
+    for (fault, end) in
+        [("suspend replica1 with its wall clock", "resume replica1"), ("clock of replica2 is 15s ahead", "heal")]
+    {
+        check(&format!(
+            "cluster linearizable
+             > wait 5s
+             > kill replica2 replica3
+             > {fault}
+             > wait 15s
+             > {end}
+             > start replica2
+             > wait 5s
+             > put =k 1 ttl=30s at replica2 -> clocks disagree
+             > put =k 1 at replica1 -> written
+             > start replica3
+             > wait 5s
+             > put =k 2 ttl=30s at replica1 -> written"
+        ));
+    }
+}
+
 #[test]
 fn resumed_node_shortens_no_ttl_of_an_ordinary_key() {
     check(

@@ -2,14 +2,21 @@
 
 use super::check;
 
-/// Runs `commands` after each kind of write that ends a value has failed, and remains on replica1 alone.
+/// Runs `commands` after each kind of write that ends a value has failed, and remains on replica1 alone. The write is
+/// forwarded, so that it needs no prepare, and its client gives up before it fails over.
 fn check_after_failed_writes(commands: &str) {
     for write in ["delete =k", "touch =k ttl=50ms", "put =k 2 ttl=50ms"] {
         check(&format!(
             "cluster linearizable hints=off
 > put =k 1 at replica1 -> written
 > clog replica1 to replica2 replica3
-> {write} ms=100 at replica1 -> 1 of 2 required
+> slow replica1 to replica2 by 100ms
+> {write} at replica2 by ann async
+> wait 50ms
+> give up at replica2
+> await ann -> 1 of 2 required
+> slow replica1 to replica2 by 0s
+> wait 500ms
 {commands}"
         ));
     }

@@ -21,6 +21,9 @@ pub const MIN_STALL: Duration = Duration::from_secs(1);
 /// Smaller changes of the wall clock against the monotonic clock are ignored, in milliseconds.
 pub(crate) const MIN_CLOCK_STEP_MS: u64 = 100;
 
+/// A longer suspend counts as this long. Send times wrap around after 49 days, so it could look like a step back.
+const MAX_SUSPEND: Duration = Duration::from_hours(24 * 7);
+
 /// What a worker knows about the times when it has not run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Pauses {
@@ -41,7 +44,7 @@ impl Pauses {
         if previous == now {
             return false;
         }
-        self.suspended_for += Duration::from_millis(suspended_ms(previous.wall_offset_ms(), now));
+        self.on_time_lost(suspended_ms(previous.wall_offset_ms(), now));
         let gap = now.instant.since(previous.instant);
         if gap > MIN_PAUSE {
             self.paused_until = Some(now.instant);
@@ -50,6 +53,12 @@ impl Pauses {
             self.stalled_until = Some(now.instant);
         }
         gap > MIN_PAUSE
+    }
+
+    /// Records that the monotonic clock may have stood still for so many milliseconds.
+    #[inline]
+    pub(crate) fn on_time_lost(&mut self, lost_ms: u64) {
+        self.suspended_for += Duration::from_millis(lost_ms).min(MAX_SUSPEND);
     }
 }
 
@@ -87,5 +96,7 @@ mod tests {
             assert!(!pauses.observe(at(0, wall_ms)));
         }
         assert_eq!(pauses.suspended_for, Duration::from_millis(3_500));
+        pauses.observe(at(0, u64::from(u32::MAX)));
+        assert_eq!(pauses.suspended_for, Duration::from_millis(3_500) + MAX_SUSPEND);
     }
 }

@@ -236,6 +236,10 @@ impl ShardState {
         if view.member(view.me).is_some_and(|own| own.is_rolled_back) {
             self.on_rollback();
         }
+        // If a suspend has stopped the wall clock too, only the cluster time shows it.
+        if let (Some(before), Some(after)) = (self.view.clock.offset_ms, view.clock.offset_ms) {
+            self.pauses.on_time_lost(after.saturating_sub(before).max(0).unsigned_abs());
+        }
         let previous = std::mem::replace(&mut self.view, view);
         for member in previous.members.iter().filter(|member| member.liveness != Liveness::Down) {
             self.ping_if_down(member.node);

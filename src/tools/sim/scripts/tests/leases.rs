@@ -86,15 +86,17 @@ fn resumed_node_shortens_no_ttl_of_an_ordinary_key() {
 
 #[test]
 fn requests_of_a_resumed_node_are_not_taken_for_late_ones() {
-    check(
-        "cluster nodes=2 n=1 r=1 w=1
-         > put k 1 at spare1 -> written
-         > suspend spare1
-         > wait 15s
-         > resume spare1
-         > wait 5s
-         > get k at spare1 -> found 1",
-    );
+    for clocks in ["", "with its wall clock"] {
+        check(&format!(
+            "cluster nodes=3 n=1 r=1 w=1
+             > put k 1 at spare1 -> written
+             > suspend spare1 {clocks}
+             > wait 15s
+             > resume spare1
+             > wait 5s
+             > get k at spare1 -> found 1"
+        ));
+    }
 }
 
 /// The two replicas are a majority of the key, and their clocks agree.

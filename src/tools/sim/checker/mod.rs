@@ -60,8 +60,13 @@ impl Checker {
         self.model.wrong_clocks.insert(node);
         let mut views = self.model.nodes.iter().filter_map(|node| node.view.as_deref());
         if !views.all(|view| self.model.guarantees_leases(view)) {
-            self.history.timeline.lease_error = Duration::MAX;
+            self.stop_checking_leases();
         }
+    }
+
+    fn stop_checking_leases(&mut self) {
+        self.model.may_shorten_leases = true;
+        self.history.timeline.lease_error = Duration::MAX;
     }
 
     /// Records that a suspend stops both clocks of a node.
@@ -200,7 +205,7 @@ impl Checker {
         self.observe(now, &Observation::ViewChanged { node, view });
         self.model.set_view(node, now, view);
         if !self.model.guarantees_leases(view) {
-            self.history.timeline.lease_error = Duration::MAX;
+            self.stop_checking_leases();
         }
     }
 

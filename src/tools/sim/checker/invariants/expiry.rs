@@ -1,6 +1,8 @@
 //! Expiry: even if some clocks are wrong, no read returns an expired value, and no replica drops one early. TTLs are
 //! measured in cluster time, the median of all nodes' clocks. After a fault, nodes need a few seconds to agree on it.
 //! Nothing is checked during those seconds, and values that are dropped then are exempt from later checks.
+//!
+//! Leases are always checked as they are granted, because a history shows a short one only if a read follows in time.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +13,7 @@ use sloop_wire::message::{ReadResult, Reply};
 use sloop_wire::types::{Dot, Key, WallTime};
 
 use super::{Call, CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail_on_key};
+use crate::checker::calls;
 
 /// Maximum difference between a node's estimate of the cluster time and the true median. Nodes ignore clock offsets
 /// below one second, and also changes to an offset below one second.
@@ -23,8 +26,11 @@ pub(super) struct Expiry {
 }
 
 impl Invariant for Expiry {
-    fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         match (observation, model.cluster_time) {
+            (Observation::Replied { call, outcome: Ok(Reply::Write(result)) }, _) => {
+                check_lease(model, now, call, result.expires_at)
+            }
             (Observation::Replied { call, outcome: Ok(Reply::Read(result)) }, Some(now)) => {
                 Expiry::check_read(now, call, result)
             }
@@ -74,6 +80,19 @@ impl Expiry {
             None => Ok(()),
         }
     }
+}
+
+/// Checks that the TTL of a put to a linearizable key lasts until it would end if it had started with the request.
+fn check_lease(model: &Model, now: Instant, call: &Call, expires_at: Option<WallTime>) -> CheckResult {
+    let (Some(ttl_ms), Some(expires_at)) = (calls::ttl_ms(&call.request), expires_at) else { return Ok(()) };
+    if model.may_shorten_leases || !call.is_linearizable() || call.request.options().retry {
+        return Ok(());
+    }
+    let due = WallTime(model.true_time.0 - now.since(call.started_at).as_millis() as u64 + ttl_ms);
+    if expires_at < due.offset_by(-TOLERANCE_MS) {
+        return fail_on_key(call.key(), format!("a lease of {ttl_ms} ms ends at {expires_at:?} instead of {due:?}"));
+    }
+    Ok(())
 }
 
 /// Whether a version has a TTL that has certainly not ended yet.

@@ -47,6 +47,10 @@ pub(crate) struct Model {
     pub wrong_clocks: BTreeSet<NodeIndex>,
     /// Those of them whose wall clock has stopped during a suspend.
     pub stopped_wall_clocks: BTreeSet<NodeIndex>,
+    /// Whether [`Model::guarantees_leases`] has ever been false for a node's view.
+    pub may_shorten_leases: bool,
+    /// The reading of a correct wall clock.
+    pub true_time: WallTime,
 }
 
 /// A client request in flight.
@@ -195,6 +199,8 @@ impl Model {
             cluster_time: None,
             wrong_clocks: BTreeSet::new(),
             stopped_wall_clocks: BTreeSet::new(),
+            may_shorten_leases: false,
+            true_time: WallTime::default(),
         }
     }
 

@@ -219,6 +219,7 @@ impl SimWorker {
         let wait = if self.is_idle { IDLE_TICK } else { BUSY_TICK };
         self.schedule_tick(wait, env);
         env.checker.model.cluster_time = env.cluster_time();
+        env.checker.model.true_time = env.true_time();
         self.record_time(env);
         env.checker.model.nodes[self.addr.node].has_failed_wal |= self.driver.engine.wal_failed();
         let (CoreAddr { node, core, .. }, shard, engine) = (self.addr, &self.driver.shard, &self.driver.engine);

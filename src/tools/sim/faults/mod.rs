@@ -352,7 +352,8 @@ impl Faults<'_> {
             let Some(&same) = wrong.iter().find(|other| self.cluster.nodes[**other].paused.is_none()) else { return };
             index = same;
         }
-        if env.checker.model.stopped_wall_clocks.iter().all(|other| *other == index) && env.rng.per_mille(350) {
+        let may_stop = env.checker.model.stopped_wall_clocks.iter().all(|other| *other == index);
+        if may_stop && self.cluster.nodes[index].is_healthy() && env.rng.per_mille(350) {
             return self.suspend(index, true);
         }
         env.checker.on_wrong_clock(index);

@@ -2,10 +2,11 @@
 //! measured in cluster time, the median of all nodes' clocks. After a fault, nodes need a few seconds to agree on it.
 //! Nothing is checked during those seconds, and values that are dropped then are exempt from later checks.
 //!
-//! Leases are always checked as they are granted, because a history shows a short one only if a read follows in time.
+//! A lease is checked even then, as it is granted, because a history shows a short one only if a read comes in time.
 
 use std::collections::BTreeSet;
 
+use sloop_checker::linearizable::Request;
 use sloop_replication::causality::{Version, VersionSet};
 use sloop_replication::io::{Append, Mutation};
 use sloop_replication::ring::View;
@@ -29,6 +30,9 @@ impl Invariant for Expiry {
     fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         match (observation, model.cluster_time) {
             (Observation::Replied { call, outcome: Ok(Reply::Write(result)) }, _) => {
+                check_lease(model, now, call, result.expires_at)
+            }
+            (Observation::Replied { call, outcome: Ok(Reply::Edit(result)) }, _) if result.applied => {
                 check_lease(model, now, call, result.expires_at)
             }
             (Observation::Replied { call, outcome: Ok(Reply::Read(result)) }, Some(now)) => {
@@ -82,12 +86,15 @@ impl Expiry {
     }
 }
 
-/// Checks that the TTL of a put to a linearizable key lasts until it would end if it had started with the request.
+/// Checks that the first attempt of a put or touch gives a linearizable key its whole TTL, counted from the request.
 fn check_lease(model: &Model, now: Instant, call: &Call, expires_at: Option<WallTime>) -> CheckResult {
-    let (Some(ttl_ms), Some(expires_at)) = (calls::ttl_ms(&call.request), expires_at) else { return Ok(()) };
     if model.may_shorten_leases || !call.is_linearizable() || call.request.options().retry {
         return Ok(());
     }
+    let (Request::Put { ttl_ms, .. } | Request::Touch { ttl_ms }) = calls::request(&call.request) else {
+        return Ok(());
+    };
+    let (Some(ttl_ms), Some(expires_at)) = (ttl_ms, expires_at) else { return Ok(()) };
     let due = WallTime(model.true_time.0 - now.since(call.started_at).as_millis() as u64 + ttl_ms);
     if expires_at < due.offset_by(-TOLERANCE_MS) {
         return fail_on_key(call.key(), format!("a lease of {ttl_ms} ms ends at {expires_at:?} instead of {due:?}"));

@@ -86,9 +86,10 @@ fn resumed_node_shortens_no_ttl_of_an_ordinary_key() {
 
 #[test]
 fn requests_of_a_resumed_node_are_not_taken_for_late_ones() {
-    for clocks in ["", "with its wall clock"] {
+    // The time of a cluster of two follows its slower clock, so it does not show that this one has stopped.
+    for (nodes, clocks) in [(2, ""), (3, "with its wall clock")] {
         check(&format!(
-            "cluster nodes=3 n=1 r=1 w=1
+            "cluster nodes={nodes} n=1 r=1 w=1
              > put k 1 at spare1 -> written
              > suspend spare1 {clocks}
              > wait 15s

@@ -61,7 +61,8 @@ impl ClusterVersion {
     /// The formats of sloop 0.1.0.
     pub const FIRST: ClusterVersion = ClusterVersion(1);
 
-    /// Adds Redis sorted sets, programs with further commands, and GC fences that report which keys are unchanged.
+    /// Adds Redis sorted sets, programs with further commands, GC fences that report which keys are unchanged, counts
+    /// of hints, and the time in promises and forwarded requests.
     pub const SECOND: ClusterVersion = ClusterVersion(2);
 
     /// The newest version that this build supports.

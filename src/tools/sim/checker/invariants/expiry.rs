@@ -91,7 +91,8 @@ fn check_lease(model: &Model, now: Instant, call: &Call, expires_at: Option<Wall
     if model.may_shorten_leases || !call.is_linearizable() || call.request.options().retry {
         return Ok(());
     }
-    let (Request::Put { ttl_ms, .. } | Request::Touch { ttl_ms }) = calls::request(&call.request) else {
+    let (Request::Put { ttl_ms, keeps_ttl: false, .. } | Request::Touch { ttl_ms }) = calls::request(&call.request)
+    else {
         return Ok(());
     };
     let (Some(ttl_ms), Some(expires_at)) = (ttl_ms, expires_at) else { return Ok(()) };

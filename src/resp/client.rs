@@ -92,12 +92,23 @@ impl Client {
         Client { has_second_version: true, id, ..Client::default() }
     }
 
-    /// Checks a command before it runs, or before a MULTI queues it.
+    /// Checks a command before a MULTI queues it. `now` is the cluster time.
     ///
     /// # Errors
-    /// Those of [`CommandId::check`], or a rejection if the command needs a later cluster version.
+    /// Those of [`CommandId::check`], or a rejection that does not depend on the key's value. Redis reports other
+    /// invalid arguments only when the command runs.
+    pub fn check_queued(&self, id: CommandId, args: Args, now: WallTime) -> Result<(), Error> {
+        self.check(id, &args)?;
+        let translated = Client { name: None, ..*self }.command(id, args, now);
+        let checked = translated.and_then(|command| match command {
+            Command::Query(_, query) => query.reply(&mut BytesMut::new(), self.protocol, None),
+            _ => Ok(()),
+        });
+        checked.or_else(|error| if error.is_unsupported() { Err(error) } else { Ok(()) })
+    }
+
     #[inline]
-    pub fn check(&self, id: CommandId, args: &Args) -> Result<(), Error> {
+    fn check(&self, id: CommandId, args: &Args) -> Result<(), Error> {
         id.check(args)?;
         if !self.has_second_version && id.needs_second_version() { Err(not_finalized(id)) } else { Ok(()) }
     }

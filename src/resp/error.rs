@@ -17,6 +17,7 @@ use crate::reply::put_line;
 const MAX_QUOTED_BYTES: usize = 128;
 
 const UNSUPPORTED: &str = "UNSUPPORTED ";
+const SEE_MANUAL: &str = ": see docs/redis.md";
 const UNKNOWN_COMMAND: &str = "ERR unknown command ";
 const EXEC_ABORT_BECAUSE: &str = "EXECABORT Transaction discarded because of: ";
 
@@ -68,6 +69,7 @@ impl Error {
             (ServerError::EditRejected(EditError::NotAnInteger), _) => return Error::NOT_AN_INTEGER,
             (ServerError::EditRejected(EditError::Overflow), _) => return Error::OVERFLOW,
             (ServerError::Unauthorized, _) => return Error::NO_AUTH,
+            (ServerError::Malformed { reason }, _) => return Error::unsupported(reason),
             (ServerError::Forbidden { .. }, _) => "NOPERM",
             (_, 200..) if is_write => "UNCERTAIN",
             (_, ..100) | (ServerError::ReplyTooLarge { .. }, _) => return Error::unsupported(error),
@@ -78,20 +80,40 @@ impl Error {
 
     /// Rejects something that Redis would do, because sloop lacks a feature or has a lower limit.
     pub fn unsupported(reason: impl fmt::Display) -> Error {
-        Error::new(format!("{UNSUPPORTED}{reason}: see docs/redis.md"))
+        Error::new(format!("{UNSUPPORTED}{reason}{SEE_MANUAL}"))
     }
 
-    pub(crate) fn is_unsupported(&self) -> bool {
-        self.0.starts_with(UNSUPPORTED)
+    /// Returns whether [`Error::unsupported`] has created this error.
+    pub fn is_unsupported(&self) -> bool {
+        self.unsupported_reason().is_some()
+    }
+
+    /// Returns the argument of [`Error::unsupported`], if that has created this error.
+    pub(crate) fn unsupported_reason(&self) -> Option<&str> {
+        Some(self.0.strip_prefix(UNSUPPORTED)?.trim_end_matches(SEE_MANUAL))
     }
 
     pub(crate) fn unknown_command(name: &str) -> Error {
         Error::new(format!("{UNKNOWN_COMMAND}'{name}': sloop supports only the commands in docs/redis.md"))
     }
 
-    /// Returns the reply to an EXEC that runs nothing because of this error.
+    /// Returns the reply to an EXEC that has changed no key because of this error.
     pub fn abort_exec(self) -> Error {
         Error::new(format!("{EXEC_ABORT_BECAUSE}{self}"))
+    }
+
+    /// Returns the reply to an EXEC that has run into this error, and may have changed keys.
+    pub fn fail_exec(self) -> Error {
+        let cause = self.0.trim_start_matches("UNCERTAIN ");
+        Error::new(format!("UNCERTAIN the transaction failed, but some of its keys may have been written: {cause}"))
+    }
+
+    /// Returns the error in an encoded reply, unless Redis could have given it too.
+    #[inline]
+    pub fn failure_in(reply: &[u8]) -> Option<Error> {
+        let text = reply.strip_prefix(b"-")?.trim_ascii_end();
+        let is_failure = [UNSUPPORTED, "TRYAGAIN ", "UNCERTAIN "].iter().any(|code| text.starts_with(code.as_bytes()));
+        is_failure.then(|| Error::new(String::from_utf8_lossy(text).into_owned()))
     }
 
     /// Returns the error in an encoded reply if it is a rejection or reports an unknown command. It takes the encoded

@@ -68,12 +68,20 @@ pub struct ProgramRunner {
     sandbox: Option<Sandbox>,
     shares: CpuShares,
     script_clock: ScriptClock,
+    /// The error of the last run, if it has failed.
+    last_error: Option<Error>,
 }
 
 impl ProgramRunner {
     /// Creates a runner, which starts Lua when it first needs to.
     pub fn new(clocks: Clocks) -> ProgramRunner {
-        ProgramRunner { clocks, sandbox: None, shares: CpuShares::default(), script_clock: ScriptClock::default() }
+        ProgramRunner {
+            clocks,
+            sandbox: None,
+            shares: CpuShares::default(),
+            script_clock: ScriptClock::default(),
+            last_error: None,
+        }
     }
 
     /// Implements [`Interpreter::admit`](sloop_wire::message::Interpreter::admit).
@@ -83,9 +91,11 @@ impl ProgramRunner {
         is_within_share || matches!(id.kind(), Kind::Key(_))
     }
 
-    /// Implements [`Interpreter::is_out_of_time`](sloop_wire::message::Interpreter::is_out_of_time).
-    pub fn is_out_of_time(&self) -> bool {
-        self.shares.is_out_of_time()
+    /// Implements [`Interpreter::exceeded_limit`](sloop_wire::message::Interpreter::exceeded_limit).
+    pub fn exceeded_limit(&self) -> Option<String> {
+        let too_slow = "the operations on one key take too long, so send fewer at once";
+        let rejection = self.last_error.as_ref().and_then(Error::unsupported_reason);
+        rejection.or(self.shares.is_out_of_time().then_some(too_slow)).map(str::to_owned)
     }
 
     /// Implements [`Interpreter::run`](sloop_wire::message::Interpreter::run).
@@ -93,7 +103,9 @@ impl ProgramRunner {
     /// # Errors
     /// The error reply of a program that has failed.
     pub fn run(&mut self, program: &Program, now: WallTime, apply: &mut ApplyRequest) -> Result<Option<Value>, Value> {
-        Run { runner: self, program, now, apply, key: None, db: None }.start().map_err(|error| {
+        let result = Run { runner: self, program, now, apply, key: None, db: None }.start();
+        self.last_error = result.as_ref().err().cloned();
+        result.map_err(|error| {
             let mut out = BytesMut::new();
             error.put(&mut out);
             output(&out)

@@ -97,16 +97,9 @@ impl Query {
 }
 
 /// Runs HSCAN or ZSCAN, whose `args` follow its cursor. It returns all elements in one page.
-fn scan(out: &mut BytesMut, mut args: Args, mut hash: Hash) -> Result<(), Error> {
-    let mut pattern = None;
-    while !hash.is_empty()
-        && let Some(option) = args.next()
-    {
-        match keyword(option, &["match", "count"]).ok_or(Error::SYNTAX)? {
-            "match" => pattern = Some(args.required()?),
-            _ => _ = scan_count(args.required()?)?,
-        }
-    }
+fn scan(out: &mut BytesMut, args: Args, mut hash: Hash) -> Result<(), Error> {
+    // Redis ignores invalid options if the key has no value.
+    let pattern = scan_pattern(args).or_else(|error| if hash.is_empty() { Ok(None) } else { Err(error) })?;
     if let Some(glob) = pattern.filter(|pattern| pattern != b"*").map(checked_glob).transpose()? {
         if let Some([field, _]) = hash.iter().find(|[field, _]| field.len() > MAX_KEY_BYTES) {
             return Err(too_long("name to match", field.len(), MAX_KEY_BYTES));
@@ -117,6 +110,18 @@ fn scan(out: &mut BytesMut, mut args: Args, mut hash: Hash) -> Result<(), Error>
     put_bulk(out, "0");
     put_bulks(out, hash.as_flattened().iter());
     Ok(())
+}
+
+/// Parses the options of HSCAN or ZSCAN, and returns the argument of MATCH.
+fn scan_pattern(mut args: Args<'_>) -> Result<Option<&[u8]>, Error> {
+    let mut pattern = None;
+    while let Some(option) = args.next() {
+        match keyword(option, &["match", "count"]).ok_or(Error::SYNTAX)? {
+            "match" => pattern = Some(args.required()?),
+            _ => _ = scan_count(args.required()?)?,
+        }
+    }
+    Ok(pattern)
 }
 
 /// Returns the bytes from `start` to `end` inclusive. Negative positions count from the end.

@@ -28,8 +28,8 @@ impl Interpreter for RedisInterpreter {
         RUNNER.with_borrow_mut(|runner| runner.admit(program))
     }
 
-    fn is_out_of_time(&self) -> bool {
-        RUNNER.with_borrow(ProgramRunner::is_out_of_time)
+    fn exceeded_limit(&self) -> Option<String> {
+        RUNNER.with_borrow(ProgramRunner::exceeded_limit)
     }
 
     fn run(&self, program: &Program, now: WallTime, apply: &mut ApplyRequest) -> Result<Option<Value>, Value> {

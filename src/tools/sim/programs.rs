@@ -50,8 +50,8 @@ impl Interpreter for SimInterpreter {
         program.tenant != THROTTLED_TENANT
     }
 
-    fn is_out_of_time(&self) -> bool {
-        false
+    fn exceeded_limit(&self) -> Option<String> {
+        RUNNER.with_borrow(ProgramRunner::exceeded_limit)
     }
 
     fn run(&self, program: &Program, now: WallTime, apply: &mut ApplyRequest) -> Result<Option<Value>, Value> {

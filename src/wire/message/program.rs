@@ -38,8 +38,9 @@ pub trait Interpreter: Debug + Sync {
     /// Called for each program of a request before any runs. If it returns false, a new request fails as overloaded.
     fn admit(&self, program: &Program) -> bool;
 
-    /// Returns whether the programs since the last call of [`Interpreter::admit`] have taken too long for one request.
-    fn is_out_of_time(&self) -> bool;
+    /// Describes the limit of the interpreter that the last run has exceeded, if any: alone, or together with the other
+    /// runs since the last call of [`Interpreter::admit`]. The whole group of that program then fails.
+    fn exceeded_limit(&self) -> Option<String>;
 
     /// Runs a program at the cluster time `now`, and returns its output.
     ///

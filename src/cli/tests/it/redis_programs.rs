@@ -41,9 +41,9 @@ fn script_that_uses_up_its_share_gets_its_own_error() {
 #[test]
 fn exec_that_takes_too_long_leaves_its_key_alone() {
     let (_node, mut client) = start();
-    let replies =
-        client.pipeline([&["MULTI", "SET k v"][..], &["EVAL repeat\tuntil(false) 1 k"; 500], &["EXEC"]].concat());
-    assert_eq!(replies[502].matches("none was applied").count(), 501);
+    let scripts = ["EVAL for\ti=1,500\tdo\tend 1 k"; 5_000];
+    let reply = client.pipeline([&["MULTI", "SET k v"][..], &scripts, &["EXEC"]].concat()).pop().unwrap();
+    assert!(reply.starts_with("-EXECABORT ") && reply.contains("take too long"), "{reply}");
     assert_eq!(client.call("GET k"), "nil");
 }
 

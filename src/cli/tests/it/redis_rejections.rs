@@ -84,9 +84,63 @@ fn rejections_in_transactions_are_counted_once() {
         ("MULTI", "OK"),
         ("GET k", "QUEUED"),
         ("EVAL cmsgpack.pack(1) 1 k", "QUEUED"),
-        ("EXEC", "[nil -UNSUPPORTED .."),
+        ("EXEC", "-EXECABORT .."),
     ]);
-    assert_eq!([rejected(&node, "exec"), rejected(&node, "eval"), node.metric(REJECTED)], [1.0, 1.0, 4.0]);
+    assert_eq!([rejected(&node, "exec"), node.metric(REJECTED)], [2.0, 4.0]);
+}
+
+/// Runs a transaction, and returns the reply to its EXEC.
+fn exec(client: &mut RedisClient, commands: &[&str]) -> String {
+    client.pipeline([&["MULTI"], commands, &["EXEC"]].concat()).pop().unwrap()
+}
+
+#[test]
+fn limit_fails_the_whole_transaction() {
+    let (_node, mut client) = start();
+    let pairs = |count| (0..count).map(|i| format!(" {i} {i}")).collect::<String>();
+    let (set, hash) = (format!("ZADD k{}", pairs(1_024)), format!("HSET k{}", pairs(1_024)));
+    let long = "x".repeat(3_000);
+    let cases: [(&str, &[&str]); 15] = [
+        (&set, &["ZADD k 0 new", "ZCARD k"]),
+        (&set, &["ZADD k 0x10 0"]),
+        (&set, &["ZRANGE k - + BYLEX"]),
+        (&set, &[&format!("ZMSCORE k{}", pairs(600))]),
+        (&set, &["EVAL pcall(redis.pcall,'ZADD',KEYS[1],0,'new') 1 k"]),
+        (&hash, &["HINCRBY k new 1", "HLEN k"]),
+        (&hash, &[&format!("HSCAN k 0 MATCH {long}")]),
+        ("SET k 1", &["SETRANGE k 20000000 a"]),
+        ("SET k 1", &["SETRANGE k 1000000 a", &format!("EXISTS{}", " k".repeat(70))]),
+        ("SET k 1", &["INCRBYFLOAT k 1e22"]),
+        ("SET k 1", &["EVAL repeat\tuntil(false) 1 k"]),
+        ("SET k 1", &["EVAL return 2 k other"]),
+        ("SET k 1", &[&format!("EVAL --{} 1 k", long.repeat(6))]),
+        ("SET k 1", &[&format!("GET {long}")]),
+        ("SET k 1", &["MSETNX a 1 b 2"]),
+    ];
+    for (index, (setup, commands)) in cases.into_iter().enumerate() {
+        client.pipeline(["DEL k", setup]);
+        let reply = exec(&mut client, &[&["EXPIRE k 1000"], commands].concat());
+        assert!(reply.starts_with("-EXECABORT "), "case {index}: {reply}");
+        assert_eq!(client.call("TTL k"), ":-1", "case {index}");
+    }
+}
+
+#[test]
+fn failed_transaction_says_whether_it_has_written_other_keys() {
+    let (_node, mut client) = start();
+    let too_long = "SETRANGE k 20000000 a";
+    assert!(exec(&mut client, &["GET other", too_long]).starts_with("-EXECABORT "));
+    let reply = exec(&mut client, &["SET k 1", too_long, "SET other 1"]);
+    assert!(reply.starts_with("-UNCERTAIN ") && reply.contains("but the limit is"), "{reply}");
+    assert_eq!(client.call("MGET k other"), "[nil 1]");
+}
+
+#[test]
+fn errors_that_redis_gives_too_stay_in_the_array() {
+    let (_node, mut client) = start();
+    let reply =
+        exec(&mut client, &["SET k a", "INCR k", "HSET k f v", "EVAL error('no') 1 k", "SET k b EX x", "GET k"]);
+    assert!(reply.starts_with("[OK -ERR ") && reply.contains("-WRONGTYPE ") && reply.ends_with(" a]"), "{reply}");
 }
 
 #[test]

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_wire::codec::Reader;
+use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::limits::MAX_OPERATION_LEAD;
 use sloop_wire::message::{
     Change, Delete, Edit, EditError, EditResult, Interpreter, OperationNumber, Outcome, Precondition, Program, Put,
@@ -184,20 +185,25 @@ impl<'a> Batch<'a> {
         reply(request, result, false)
     }
 
-    /// Applies all requests of a group, or none if its programs take too long.
+    /// Applies all requests of a group, or none if a program or the reply exceeds a limit.
     fn execute_group(&mut self, requests: &[Request], result: &mut OperationResult) -> Outcome {
-        let before = requests.iter().any(|request| request.program().is_some()).then(|| (self.clone(), result.clone()));
+        let before = (self.clone(), result.clone());
+        let mut reply_bytes = 0;
         let mut outcomes = Vec::with_capacity(requests.len());
         for request in requests {
-            if let (Some(before), Some(interpreter)) = (&before, self.interpreter)
-                && interpreter.is_out_of_time()
-            {
-                (*self, *result) = before.clone();
-                let reason = "the operations on one key take too long, so none was applied: send fewer at once";
-                return Err(ServerError::Malformed { reason: reason.to_owned() });
-            }
             let mut part = OperationResult::default();
-            outcomes.push(self.execute(request, &mut part));
+            let outcome = self.execute(request, &mut part);
+            reply_bytes += outcome_bytes(&outcome);
+            let exceeded_limit = if reply_bytes > MAX_RESPONSE_FRAME_BYTES {
+                Some(format!("the operations on one key would read more than {MAX_RESPONSE_FRAME_BYTES} bytes"))
+            } else {
+                request.program().and(self.interpreter).and_then(Interpreter::exceeded_limit)
+            };
+            if let Some(reason) = exceeded_limit {
+                (*self, *result) = before;
+                return Err(ServerError::Malformed { reason });
+            }
+            outcomes.push(outcome);
             if part.is_applied() {
                 result.verdict = part.verdict;
                 result.revision = part.revision;

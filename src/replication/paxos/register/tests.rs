@@ -371,8 +371,8 @@ proptest! {
 struct Counter;
 
 impl Interpreter for Counter {
-    fn is_out_of_time(&self) -> bool {
-        false
+    fn exceeded_limit(&self) -> Option<String> {
+        None
     }
 
     fn admit(&self, _: &Program) -> bool {

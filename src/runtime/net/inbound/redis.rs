@@ -61,8 +61,8 @@ impl Connection {
         self.in_flight.set(self.in_flight.get() - 1);
         self.record_response_bytes(value_bytes(&outcome) + key_bytes(&outcome));
         let bytes = self.stream.enqueue(|out| session.on_outcome(cx, out, position, outcome, must_shed));
-        if !self.is_closed() && (self.input_charge.get() > 0 || session.queued_bytes() > 0) {
-            // The next read updates the charge.
+        if !self.is_closed() && (self.input_charge.get() > 0 || session.queued_bytes() > 0 || session.must_close()) {
+            // The next read updates the charge, or closes the connection.
             self.schedule();
         } else if session.has_waiting() {
             // The request may have to run again, which the next tick starts even if no more input arrives.

@@ -18,6 +18,7 @@ mod shared;
 mod steps;
 #[cfg(test)]
 mod tests;
+mod transaction;
 
 pub use self::session::{Context, Next, Session};
 pub use self::steps::{Attempt, MAX_HELD_BYTES};

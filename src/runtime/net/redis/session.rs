@@ -9,9 +9,7 @@ use std::time::Duration;
 use bytes::{Buf, BytesMut};
 use sloop_replication::ids::ClusterVersion;
 use sloop_replication::io::tenant::Tenant;
-use sloop_resp::{
-    Args, Client, Command, CommandId, Error, OK, Parsed, Parser, Pattern, QUEUED, Requests, credentials, put_array,
-};
+use sloop_resp::{Args, Client, Command, CommandId, Error, OK, Parsed, Parser, Pattern, QUEUED, Requests, credentials};
 use sloop_wire::frame::MAX_REQUEST_FRAME_BYTES;
 use sloop_wire::message::{Change, Edit, Outcome, Refusal, Request, ServerError};
 use sloop_wire::ring::Ring;
@@ -173,6 +171,7 @@ impl Session {
         if cx.is_throttled {
             self.steps.shed_collected(cx.metrics);
         }
+        self.steps.release_large_transaction(out, cx.is_throttled);
         self.has_barrier &= !self.steps.is_empty();
         if self.has_barrier || self.steps.is_full(cx.is_throttled || cx.is_congested) {
             return Next::Blocked;
@@ -216,15 +215,29 @@ impl Session {
             let mut exec_queue = mem::take(&mut self.exec_queue);
             let next = self.read_command(cx, &mut exec_queue, out);
             self.steps.put_replies(out, self.client.protocol, cx.cluster_time);
-            if !exec_queue.is_empty() && !matches!(next, Next::Close) {
+            if matches!(next, Next::Close) {
+                self.end_exec(cx, out);
+            } else if !exec_queue.is_empty() {
                 self.exec_queue = exec_queue;
             }
             return next;
         }
-        self.exec_time = None;
+        if self.exec_time.is_some() {
+            self.end_exec(cx, out);
+            return Next::Continue;
+        }
+        if mem::take(&mut self.steps.must_close) {
+            return Next::Close;
+        }
         // Like the time, this must not change during an EXEC.
         self.client.has_second_version = cx.cluster_version >= ClusterVersion::SECOND;
         if self.reserved_bytes > 0 { Next::Blocked } else { self.read_command(cx, input, out) }
+    }
+
+    fn end_exec(&mut self, cx: Context, out: &mut BytesMut) {
+        self.exec_time = None;
+        self.steps.push_executed();
+        self.steps.put_replies(out, self.client.protocol, cx.cluster_time);
     }
 
     fn read_command(&mut self, cx: Context, input: &mut BytesMut, out: &mut BytesMut) -> Next {
@@ -253,7 +266,8 @@ impl Session {
             _ if args.len() == 0 => Ok(Next::Continue),
             _ if id.is_script() && self.exec_time.is_none() => self.on_script(cx, out, id, args, &input[..bytes]),
             Some(multi) if !ends_queue || id.check(&args).is_err() => {
-                multi.push(cx, id, self.client.check(id, &args), &input[..bytes]).map(|()| self.reply(out, QUEUED))
+                let checked = self.client.check_queued(id, args, cx.cluster_time);
+                multi.push(cx, id, checked, &input[..bytes]).map(|()| self.reply(out, QUEUED))
             }
             // Earlier commands must complete with the old token and protocol version.
             _ if matches!(id, CommandId::AUTH | CommandId::HELLO) && !self.steps.is_empty() => {
@@ -287,13 +301,14 @@ impl Session {
         let checked = id.check(&args).and(allowed.map_err(|error| Error::from_server(&error, false)));
         let resolve = || with_scripts(cx.tenant(), |scripts| scripts.resolve(id, args.clone()));
         let resolved = if checked.is_ok() { resolve() } else { None };
+        let args = resolved.as_deref().and_then(Args::parse).unwrap_or(args);
         if let Some(multi) = &mut self.multi {
+            let checked = checked.and_then(|()| self.client.check_queued(id, args, cx.cluster_time));
             return multi
                 .push(cx, id, checked, resolved.as_deref().unwrap_or(encoded))
                 .map(|()| self.reply(out, QUEUED));
         }
         checked?;
-        let args = resolved.as_deref().and_then(Args::parse).unwrap_or(args);
         self.run(cx, out, CommandId::of(&args), args)
     }
 
@@ -362,7 +377,8 @@ impl Session {
                     .and_then(|()| self.steps.groups.plan(requests))
                     .map_err(Error::abort_exec)?;
                 self.exec_time = Some(cx.cluster_time);
-                self.steps.push_reply(out, |out| put_array(out, multi.count));
+                self.steps.push_exec(multi.count);
+                self.steps.put_replies(out, self.client.protocol, cx.cluster_time);
                 self.exec_queue = multi.commands;
             }
             Command::Discard => {
@@ -426,7 +442,12 @@ impl Session {
             && self.requests.is_none()
             && self.steps.listing.is_none()
             && self.steps.rename.is_none()
-            && self.exec_queue.is_empty()
+            && self.exec_time.is_none()
+    }
+
+    /// Returns whether the next call of [`Session::advance`] must happen even if no more input arrives.
+    pub fn must_close(&self) -> bool {
+        self.steps.must_close
     }
 
     /// Frees the memory that a burst of commands has left behind, and aborts a MULTI that has timed out. Returns true

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sloop_resp::{CommandId, Error, Format, Gather, Protocol, Query};
+use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::limits::{DEFAULT_TIMEOUT, RETRY_AFTER};
 use sloop_wire::message::{Edit, Outcome, Refusal, Request, ServerError};
 use sloop_wire::request::request_bytes;
@@ -15,6 +16,7 @@ use super::groups::Groups;
 use super::listing::Listing;
 use super::pipeline::Pipeline;
 use super::rename::Rename;
+use super::transaction::Transaction;
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::MAX_CLIENT_REQUESTS;
 use crate::net::batch::{key_bytes, value_bytes};
@@ -79,6 +81,10 @@ enum Step {
     Reply(Bytes),
     /// The reply of the oldest [`Gather`].
     Gathered,
+    /// The start of an EXEC of this many commands.
+    Exec(usize),
+    /// The end of that EXEC.
+    Executed,
 }
 
 /// The steps of one connection, each with the bytes that it counts against [`MAX_HELD_BYTES`], and the label of its
@@ -97,6 +103,12 @@ pub(super) struct Steps {
     pub(super) gathers: VecDeque<Gather>,
     pub(super) listing: Option<Box<Listing>>,
     pub(super) rename: Option<Box<Rename>>,
+    /// The EXEC whose replies are next.
+    transaction: Option<Transaction>,
+    /// Whether a reply has remained incomplete, so that no other may follow it.
+    is_cut_off: bool,
+    /// Whether the session has yet to close the connection for that reason.
+    pub(super) must_close: bool,
 }
 
 impl Steps {
@@ -116,7 +128,8 @@ impl Steps {
 
     /// Returns the bytes of requests and replies to charge to the tenant. A few small commands need no accounting.
     pub(super) fn charged_bytes(&self) -> usize {
-        (self.held_bytes + self.groups.bytes()).saturating_sub(MAX_THROTTLED_HELD_BYTES)
+        let transaction_bytes = self.transaction.as_ref().map_or(0, Transaction::bytes);
+        (self.held_bytes + self.groups.bytes() + transaction_bytes).saturating_sub(MAX_THROTTLED_HELD_BYTES)
     }
 
     /// Returns whether a request has yet to be started.
@@ -150,7 +163,7 @@ impl Steps {
         if self.is_empty() {
             let start = out.len();
             put(out);
-            return self.note_rejection(self.command, &out[start..]);
+            return self.on_reply(self.command, out, start);
         }
         let mut reply = BytesMut::new();
         put(&mut reply);
@@ -162,6 +175,16 @@ impl Steps {
     /// Ends the newest [`Gather`]. This must directly follow its last request.
     pub(super) fn push_gathered(&mut self) {
         self.pipeline.push_finished((Step::Gathered, 0, self.command));
+    }
+
+    /// Starts an EXEC. The replies until [`Steps::push_executed`] form its array, which has `commands` elements.
+    pub(super) fn push_exec(&mut self, commands: usize) {
+        self.pipeline.push_finished((Step::Exec(commands), 0, self.command));
+    }
+
+    /// Ends an EXEC. This must follow all steps of its last command.
+    pub(super) fn push_executed(&mut self) {
+        self.pipeline.push_finished((Step::Executed, 0, CommandId::EXEC.name()));
     }
 
     /// Returns the next request to run. Fewer run at once if each is expected to return
@@ -230,6 +253,11 @@ impl Steps {
             match step {
                 Step::Request { request, target, outcome, .. } => {
                     let outcome = outcome.expect("a finished request has an outcome");
+                    if let Some(transaction) = &mut self.transaction
+                        && request.is_write()
+                    {
+                        transaction.on_write(&outcome);
+                    }
                     if let Request::Group(group) = &request {
                         self.groups.on_outcome(group, outcome);
                         self.deliver_grouped(out, protocol, now, target, &group.key);
@@ -240,20 +268,48 @@ impl Steps {
                 Step::Grouped(key, target) => self.deliver_grouped(out, protocol, now, target, &key),
                 Step::Reply(reply) => out.extend_from_slice(&reply),
                 Step::Gathered => self.gathers.pop_front().expect("a gather ends once").put(out, protocol),
+                Step::Exec(commands) => self.transaction = Some(Transaction::new(commands)),
+                Step::Executed => {
+                    self.finish_transaction(command, out);
+                    continue;
+                }
             }
-            self.note_rejection(command, &out[start..]);
+            self.on_reply(command, out, start);
         }
     }
 
+    /// Handles the reply that has just been appended to `out`, from `start` on.
     #[inline]
-    fn note_rejection(&mut self, command: &'static str, reply: &[u8]) {
-        if let Some(error) = Error::rejection_in(reply) {
+    fn on_reply(&mut self, command: &'static str, out: &mut BytesMut, start: usize) {
+        if self.is_cut_off {
+            out.truncate(start);
+        } else if let Some(transaction) = &mut self.transaction {
+            transaction.on_reply(out, start);
+        } else if let Some(error) = Error::rejection_in(&out[start..]) {
             self.rejections.push((command, error));
         }
     }
 
-    /// Delivers the next outcome of a key's group. If that group may have written, not even its reads say TRYAGAIN,
-    /// because a client reports only the first error of an EXEC.
+    fn finish_transaction(&mut self, command: &'static str, out: &mut BytesMut) {
+        let transaction = self.transaction.take().expect("an EXEC ends once");
+        self.rejections.extend(transaction.rejection().map(|error| (command, error)));
+        if !self.is_cut_off && transaction.finish(out).is_err() {
+            self.is_cut_off = true;
+            self.must_close = true;
+        }
+    }
+
+    /// Starts to send the reply of the current EXEC if there is no memory to hold it back any longer.
+    pub(super) fn release_large_transaction(&mut self, out: &mut BytesMut, is_throttled: bool) {
+        let max_bytes = if is_throttled { MAX_HELD_BYTES } else { MAX_RESPONSE_FRAME_BYTES };
+        if let Some(transaction) = &mut self.transaction
+            && transaction.bytes() > max_bytes
+        {
+            transaction.release(out);
+        }
+    }
+
+    /// Delivers the next outcome of a key's group. If that group may have written, not even its reads say TRYAGAIN.
     fn deliver_grouped(&mut self, out: &mut BytesMut, protocol: Protocol, now: WallTime, target: Target, key: &Key) {
         match (self.groups.next_outcome(key), target) {
             ((Err(error), true), Target::Reply(_) | Target::Query(_)) => Error::from_server(&error, true).put(out),

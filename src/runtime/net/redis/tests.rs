@@ -11,7 +11,7 @@ use sloop_wire::message::{
 };
 use sloop_wire::types::{CoreId, Instant, WallTime};
 
-use super::{Attempt, Context, Next, Session};
+use super::{Attempt, Context, MAX_HELD_BYTES, Next, Session};
 use crate::fixtures::{grant, redis_commands, ring};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::auth::{Authenticator, TokenHash};
@@ -126,15 +126,32 @@ fn reads_of_one_key_share_a_get() {
     let absent = ReadResult { siblings: vec![], context: Bytes::new(), quorum, replica_names: vec![] };
     let (request, replies) = complete(&mut session, Ok(Reply::Read(absent)));
     assert!(matches!(request, Request::Get(_)));
-    assert_eq!(replies, ":-2\r\n*2\r\n$-1\r\n$-1\r\n");
+    assert_eq!(replies, "*2\r\n:-2\r\n*2\r\n$-1\r\n$-1\r\n");
 }
 
 #[test]
-fn reads_of_an_uncertain_group_are_uncertain() {
+fn exec_fails_as_a_whole_if_its_key_does() {
+    for (error, expected) in [
+        (ServerError::ResultLost, "-UNCERTAIN "),
+        (ServerError::DiskFull, "-EXECABORT Transaction discarded because of: TRYAGAIN "),
+        (ServerError::NoMajority { needed: 2, got: 1 }, "-EXECABORT Transaction discarded because of: TRYAGAIN "),
+    ] {
+        let mut session = session();
+        let (early, _) = run(&mut session, &["MULTI", "GET app:a", "MGET app:a app:a", "INCR app:a", "EXEC"], false);
+        let (_, reply) = complete(&mut session, Err(error));
+        assert!(early.ends_with("+QUEUED\r\n") && reply.starts_with(expected) && reply.lines().count() == 1, "{reply}");
+    }
+}
+
+#[test]
+fn exec_that_fails_after_a_part_of_its_reply_closes_the_connection() {
     let mut session = session();
-    run(&mut session, &["MULTI", "GET app:a", "MGET app:a app:a", "INCR app:a", "EXEC"], false);
-    let (_, replies) = complete(&mut session, Err(ServerError::ResultLost));
-    assert_eq!(replies.matches("-UNCERTAIN ").count(), 3, "{replies}");
+    let echo = format!("ECHO {}", "v".repeat(2 * MAX_HELD_BYTES));
+    let (held, _) = run(&mut session, &["MULTI", &echo, "INCR app:a", "EXEC", "PING"], false);
+    assert!(held.ends_with("+QUEUED\r\n") && session.queued_bytes() > MAX_HELD_BYTES);
+    assert!(run(&mut session, &[], true).0.starts_with("*2\r\n$") && session.queued_bytes() == 0);
+    assert_eq!(complete(&mut session, Err(ServerError::DiskFull)).1, "");
+    assert!(session.must_close() && matches!(run(&mut session, &[], true).1, Next::Close));
 }
 
 #[test]

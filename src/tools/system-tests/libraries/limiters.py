@@ -38,13 +38,19 @@ class Limiters(unittest.TestCase):
         cls.cluster = Cluster(os.environ["SLOOP"], cls.directory, cls.enterClassContext(contextlib.ExitStack()))
         cls.cluster.start()
 
-    def run_check(self, program, file, name):
+    def run_check(self, program, file, name, *arguments):
         url = f"redis://:{self.cluster.token}@{HOST}:{BALANCER_PORT}"
-        command = [program, Path(__file__).parent / "drivers" / file, name, url]
+        command = [program, Path(__file__).parent / "drivers" / file, name, url, *arguments]
         self.assertEqual(subprocess.check_output(command, text=True, timeout=TIMEOUT_SECONDS), "passed\n")
 
     def test_ratelimiter(self):
         self.run_check("node", "limiters.cjs", "ratelimiter")
+
+    def test_sliding_windows_hold_their_limit_or_fail(self):
+        for library in ["ratelimiter", "rolling-rate-limiter"]:
+            for limit in ["5", "1100", "2500"]:
+                with self.subTest(library=library, limit=limit):
+                    self.run_check("node", "limiters.cjs", "window", library, limit)
 
     def test_redis_semaphore(self):
         self.run_check("node", "limiters.cjs", "semaphore")

@@ -6,17 +6,42 @@ const { Redlock } = require("@sesamecare-oss/redlock");
 const Redis = require("ioredis");
 const Limiter = require("ratelimiter");
 const { Semaphore } = require("redis-semaphore");
+const { RedisRateLimiter } = require("rolling-rate-limiter");
 
 const HOUR = 3_600_000;
-const [name, url] = process.argv.slice(2);
+const [name, url, ...args] = process.argv.slice(2);
 const clients = Array.from({ length: 8 }, () => new Redis(url));
 
+const MAX_MEMBERS = 1024;
+
+function attempt(db, options) {
+  const limiter = new Limiter({ db, ...options });
+  return promisify(limiter.get).call(limiter);
+}
+
+// Each function makes one attempt, and returns whether it has passed.
+const windows = {
+  ratelimiter: async (db, max) => (await attempt(db, { id: `window:${max}`, max, duration: HOUR })).remaining > 0,
+  "rolling-rate-limiter": async (client, max) =>
+    !(await new RedisRateLimiter({ client, namespace: "rolling:", interval: HOUR, maxInInterval: max }).limit(max)),
+};
+
 const checks = {
+  async window(library, limit) {
+    const max = Number(limit);
+    let [passed, failed] = [0, 0];
+    for (let attempts = 0; attempts < max + 100; attempts += clients.length) {
+      for (const { value, reason } of await Promise.allSettled(clients.map((db) => windows[library](db, max)))) {
+        if (value) passed++;
+        if (reason) assert.match(reason.message, /^(EXECABORT|UNCERTAIN) /);
+        if (reason && !reason.message.includes(`at most ${MAX_MEMBERS} members`)) failed++;
+      }
+    }
+    const expected = Math.min(max, MAX_MEMBERS);
+    assert.ok(passed <= expected && passed + failed >= expected, `${passed} attempts passed, and ${failed} failed`);
+  },
+
   async ratelimiter() {
-    const attempt = (db, options) => {
-      const limiter = new Limiter({ db, ...options });
-      return promisify(limiter.get).call(limiter);
-    };
     let passed = 0;
     for (let round = 0; round < 5; round++) {
       const results = await Promise.all(clients.map((db) => attempt(db, { id: "login", max: 10, duration: HOUR })));
@@ -57,7 +82,7 @@ const checks = {
   },
 };
 
-checks[name]().then(() => {
+checks[name](...args).then(() => {
   console.log("passed");
   clients.forEach((client) => client.disconnect());
 });

@@ -1,0 +1,88 @@
+//! Holds back the reply to an EXEC until it is known that all of its commands have run.
+//!
+//! Clients raise an error that replaces the array of an EXEC, but many ignore one inside it. So the array may contain
+//! only errors that Redis gives too, and any other failure becomes the whole reply.
+
+use bytes::BytesMut;
+use sloop_resp::{Error, put_array};
+use sloop_wire::message::{Outcome, Reply};
+
+/// The reply to an EXEC whose commands are running.
+#[derive(Debug)]
+pub(super) struct Transaction {
+    held: BytesMut,
+    /// Whether the start of the array has been sent, so that no error can replace it.
+    is_released: bool,
+    /// The first reply that Redis would not have given.
+    failure: Option<Error>,
+    may_have_written: bool,
+}
+
+/// A transaction has failed after a part of its reply was sent. Only closing the connection can report that.
+#[derive(Debug)]
+pub(super) struct CutOff;
+
+impl Transaction {
+    /// Starts the reply to an EXEC of this many commands.
+    pub(super) fn new(commands: usize) -> Transaction {
+        let mut held = BytesMut::new();
+        put_array(&mut held, commands);
+        Transaction { held, is_released: false, failure: None, may_have_written: false }
+    }
+
+    /// Notes the outcome of one of its writes.
+    pub(super) fn on_write(&mut self, outcome: &Outcome) {
+        self.may_have_written |= may_have_written(outcome);
+    }
+
+    /// Takes the reply of one of its commands, which is in `out` from `start` on.
+    pub(super) fn on_reply(&mut self, out: &mut BytesMut, start: usize) {
+        if self.failure.is_none() {
+            self.failure = Error::failure_in(&out[start..]);
+        }
+        if self.failure.is_some() {
+            self.held = BytesMut::new();
+            out.truncate(start);
+        } else if !self.is_released {
+            self.held.extend_from_slice(&out[start..]);
+            out.truncate(start);
+        }
+    }
+
+    /// Returns the failure of the transaction, if that is a rejection.
+    pub(super) fn rejection(&self) -> Option<Error> {
+        self.failure.clone().filter(Error::is_unsupported)
+    }
+
+    /// Returns the bytes that are held back.
+    pub(super) fn bytes(&self) -> usize {
+        self.held.len()
+    }
+
+    /// Appends what is held back, and lets further replies pass. The transaction must not have failed.
+    pub(super) fn release(&mut self, out: &mut BytesMut) {
+        out.extend_from_slice(&std::mem::take(&mut self.held));
+        self.is_released = true;
+    }
+
+    /// Appends the rest of the reply, once all commands have run.
+    pub(super) fn finish(mut self, out: &mut BytesMut) -> Result<(), CutOff> {
+        match self.failure.take() {
+            None => self.release(out),
+            Some(_) if self.is_released => return Err(CutOff),
+            Some(error) if self.may_have_written => error.fail_exec().put(out),
+            Some(error) => error.abort_exec().put(out),
+        }
+        Ok(())
+    }
+}
+
+fn may_have_written(outcome: &Outcome) -> bool {
+    match outcome {
+        Ok(Reply::Write(_)) => true,
+        Ok(Reply::Edit(edited)) => edited.applied,
+        Ok(Reply::Group(outcomes)) => outcomes.iter().any(may_have_written),
+        Ok(_) => false,
+        Err(error) => error.may_have_written(),
+    }
+}

@@ -1,19 +1,17 @@
 //! The CLI's client for the admin API. It adds name resolution and error messages to [`Endpoint`].
 
-use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
 use sloop_admin_api::client::{Endpoint, HttpResponse, Request, RequestError, StatusCode};
-use sloop_client::failover::{is_unreachable, race};
+use sloop_client::failover::{is_unreachable, race, resolve};
 use sloop_tls::ClientTls;
-use tokio::net::lookup_host;
 use tokio::time;
 
 use super::command::{CliError, CommandOutput};
-use super::options::{AdminArgs, TOKEN_HINT, tls_error, token};
+use super::options::{AdminArgs, TOKEN_HINT, connect_error, tls_error, token};
 use super::terminal::escape;
 
 /// How often a command polls a node while it waits for something.
@@ -56,20 +54,21 @@ impl AdminClient {
         body: Option<String>,
         timeout: Duration,
     ) -> Result<HttpResponse, CliError> {
+        let deadline = time::Instant::now() + timeout;
+        let addresses = resolve(&self.address, timeout).await.map_err(|why| connect_error(&self.url(), why))?;
         let exchange = async {
-            let endpoint = self.endpoint(self.resolve(timeout).await?);
+            let endpoint = self.endpoint(self.choose(addresses, timeout).await?);
             let request = if body.is_some() { Request::post(path) } else { Request::get(path) };
             endpoint.send(request, body.unwrap_or_default().into(), timeout).await
         };
-        let response = time::timeout(timeout, exchange).await.unwrap_or(Err(RequestError::Timeout(timeout)));
+        let response = time::timeout_at(deadline, exchange).await.unwrap_or(Err(RequestError::Timeout(timeout)));
         response.map_err(|error| self.unreachable(&error))
     }
 
-    /// Resolves the node's name. If it has several addresses, returns the first that responds to a health check.
+    /// Chooses one of the node's addresses. If it has several, returns the first that responds to a health check.
     /// Connecting is not enough, because a paused node still accepts connections, and the actual request may not be
     /// safe to send twice.
-    async fn resolve(&self, timeout: Duration) -> Result<SocketAddr, RequestError> {
-        let addresses: Vec<SocketAddr> = lookup_host(&self.address).await?.collect();
+    async fn choose(&self, addresses: Vec<SocketAddr>, timeout: Duration) -> Result<SocketAddr, RequestError> {
         if let [only] = addresses[..] {
             return Ok(only);
         }
@@ -81,7 +80,7 @@ impl AdminClient {
             let error = errors
                 .into_iter()
                 .min_by_key(|error| matches!(error, RequestError::Connect(error) if is_unreachable(error)));
-            error.unwrap_or_else(|| io::Error::other("the host name does not resolve").into())
+            error.unwrap_or(RequestError::Timeout(timeout))
         })
     }
 

@@ -1,7 +1,7 @@
 //! `sloop lab`: runs experiments and writes reports with plots.
 
 use std::fs;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use argh::FromArgs;
@@ -14,7 +14,7 @@ use sloop_wire::handshake::Token;
 
 use super::command::{CliError, CommandOutput, block_on, print_stderr, print_stdout};
 use super::format::table;
-use super::options::{ClientArgs, token};
+use super::options::{ClientArgs, first_address, token};
 use super::signals::until_signal;
 
 /// Run experiments on clusters of real processes. Each experiment checks its assertions and writes a report with plots.
@@ -189,11 +189,7 @@ impl Run {
             return Ok(vec![]);
         }
         let all = self.client_args().addresses()?;
-        let address = |node: &str| {
-            let found = node.trim().to_socket_addrs().ok().and_then(|mut found| found.next());
-            found.ok_or_else(|| CliError::failure(format!("--addr {node}: the host name does not resolve")))
-        };
-        all.split(',').map(address).collect()
+        all.split(',').map(|node| first_address(node.trim())).collect()
     }
 
     fn client_args(&self) -> ClientArgs {

@@ -1,14 +1,16 @@
 //! Options that several commands share: the address of a node, the access token, timeouts.
 
 use std::fmt::Display;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand};
+use sloop_client::failover::{UNRESOLVED, resolve};
 use sloop_tls::{ClientTls, ERROR_PREFIX};
 use sloop_wire::duration::parse_duration;
 
-use super::command::CliError;
+use super::command::{CliError, block_on};
 use super::secret::{parse_secret, read_secret};
 
 /// The default address of a node.
@@ -16,6 +18,9 @@ const DEFAULT_ADDR: &str = "127.0.0.1:7600";
 
 /// The default HTTP address of a node.
 const DEFAULT_HTTP_ADDR: &str = "127.0.0.1:7601";
+
+/// Timeout for resolving a host name in commands that have no deadline.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The hint to show when a node requires an access token.
 pub(super) const TOKEN_HINT: &str = "set it with --token, SLOOP_TOKEN or SLOOP_TOKEN_FILE";
@@ -33,9 +38,17 @@ pub(super) fn connect_error(node: &str, why: impl Display) -> CliError {
     if let Some(failed) = tls_error(node, &why) {
         return failed;
     }
+    if why.to_string().starts_with(UNRESOLVED) {
+        return CliError::failure(format!("cannot connect to {node}: {why}. Check the name, or pass an IP address"));
+    }
     CliError::failure(format!(
         "no node responds at {node}: {why} (start one with `sloop dev`, or choose another with --addr)"
     ))
+}
+
+/// Returns the first address of a `host:port`. It must not be called from asynchronous code.
+pub(super) fn first_address(node: &str) -> Result<SocketAddr, CliError> {
+    block_on(async { Ok(resolve(node, LOOKUP_TIMEOUT).await.map_err(|why| connect_error(node, why))?[0]) })
 }
 
 /// Parses a local path. A URL is rejected, because the file system would take `s3://bucket` for a directory `s3:`.

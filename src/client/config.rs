@@ -57,6 +57,8 @@ pub struct ClientConfig {
     /// The timeout does not run while the operation's connection is making progress on a large request or response, so
     /// a slow link can make an operation take longer. For a limit on the total time, use [`tokio::time::timeout`].
     pub deadline: Duration,
+    /// Timeout for resolving the host name of a node.
+    pub lookup_timeout: Duration,
     /// Timeout for connecting to a node, including the handshake.
     pub connect_timeout: Duration,
     /// Whether every write gets a unique operation ID, which makes retries idempotent. An ID adds about 28 bytes
@@ -81,6 +83,7 @@ impl ClientConfig {
             routing: true,
             ring_refresh_interval: Duration::from_secs(3),
             deadline: DEFAULT_TIMEOUT,
+            lookup_timeout: Duration::from_secs(2),
             connect_timeout: Duration::from_secs(2),
             operation_ids: true,
             hedge_percent: 2,

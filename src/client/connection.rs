@@ -23,7 +23,7 @@ use sloop_wire::types::{ClusterId, CoreId, Instant as Micros, Key, NodeId};
 use sloop_wire::{CorrelationId, DecodeError, Frame, decode_response, encode_request, next_frame, reserve_frame};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::{debug, warn};
@@ -31,7 +31,7 @@ use tracing::{debug, warn};
 use super::clock::{LARGE_FRAME_BYTES, TransferClock};
 use super::config::ClientConfig;
 use super::error::{Error, Result};
-use super::failover::{is_unreachable, race};
+use super::failover::{is_unreachable, race, resolve};
 use super::ring::Target;
 use super::transport::{self, Reader, Socket, Writer};
 
@@ -160,9 +160,9 @@ pub(super) async fn connect(config: &ClientConfig, start: usize, others: Vec<Str
     let others = others.into_iter().filter(|node| !config.nodes.contains(node)).map(|node| (None, node));
     let mut attempts = Vec::new();
     for (seed_index, node) in seeds.chain(others) {
-        let config = config.clone();
+        let attempt = connect_to(config, seed_index, node, config.core);
         attempts.push(async move {
-            match connect_to(&config, seed_index, node, config.core).await {
+            match attempt.await {
                 Err(error) if !is_fatal(&error) => Err(error),
                 outcome => Ok(outcome),
             }
@@ -180,10 +180,23 @@ fn is_fatal(error: &Error) -> bool {
 }
 
 /// Connects to one `host:port`. If the host resolves to several addresses, the first to accept the handshake wins.
-pub(super) async fn connect_to(
+/// The lookup starts at once, so that the timeouts of several lookups do not add up.
+pub(super) fn connect_to(
     config: &ClientConfig,
     seed_index: Option<usize>,
     address: String,
+    core: Option<CoreId>,
+) -> impl Future<Output = Result<Connection>> + use<> {
+    let lookup = resolve(&address, config.lookup_timeout);
+    let config = config.clone();
+    async move { connect_to_resolved(&config, seed_index, address, lookup.await, core).await }
+}
+
+async fn connect_to_resolved(
+    config: &ClientConfig,
+    seed_index: Option<usize>,
+    address: String,
+    resolved: std::result::Result<Vec<SocketAddr>, String>,
     core: Option<CoreId>,
 ) -> Result<Connection> {
     let failed = |reason: String| Error::connection(&address, reason, false);
@@ -191,9 +204,8 @@ pub(super) async fn connect_to(
         let reason = "not of the form HOST:PORT, such as 127.0.0.1:7600";
         return Err(Error::connection(&format!("{address:?}"), reason, false));
     }
-    let resolved = with_timeout(config.connect_timeout, lookup_host(&address)).await;
     let mut attempts = Vec::new();
-    for socket_address in resolved.map_err(|error| failed(error.to_string()))? {
+    for socket_address in resolved.map_err(failed)? {
         let config = config.clone();
         let address = address.clone();
         attempts.push(async move {
@@ -209,7 +221,7 @@ pub(super) async fn connect_to(
     }
     let outcome = race(attempts).await.map_err(|errors| match errors.into_iter().min_by_key(is_unreachable) {
         Some(error) => error.downcast().map_or_else(|error| failed(error.to_string()), Error::Server),
-        None => failed("the host name does not resolve".to_owned()),
+        None => Error::disconnected(false),
     });
     let (stream, welcome, read_buffer, connect_time) = outcome??;
     debug!(node = address, name = welcome.node, core = welcome.core.0, "connected");

@@ -1,13 +1,50 @@
-//! Connects to the first of several addresses that responds, as in Happy Eyeballs (RFC 8305, section 5).
+//! Resolves host names, and connects to the first of several addresses that responds, as in Happy Eyeballs (RFC 8305,
+//! section 5).
 
 use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::thread;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// How long an attempt runs before the next one starts alongside it.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+
+/// The start of every error of [`resolve`].
+pub const UNRESOLVED: &str = "the host name could not be resolved";
+
+/// Starts to look up a `host:port`, and returns a future for its addresses, of which there is at least one. `limit`
+/// counts from this call.
+///
+/// The lookup gets its own thread, because it cannot be cancelled: on one of Tokio's, a name server that does not
+/// respond would keep the program from exiting.
+///
+/// # Errors
+/// If the name has no address, or the name server does not respond within `limit`.
+pub fn resolve(address: &str, limit: Duration) -> impl Future<Output = Result<Vec<SocketAddr>, String>> + use<> {
+    let (sender, receiver) = oneshot::channel();
+    let mut started = Ok(());
+    if let Ok(literal) = address.parse() {
+        let _ = sender.send(Ok(vec![literal]));
+    } else {
+        let name = address.to_owned();
+        let look_up = move || _ = sender.send(name.to_socket_addrs().map(Vec::from_iter));
+        started = thread::Builder::new().name("sloop-dns".to_owned()).spawn(look_up).map(drop);
+    }
+    let found = timeout(limit, receiver);
+    async move {
+        let reason = match (started, found.await) {
+            (Ok(()), Ok(Ok(Ok(addresses)))) if !addresses.is_empty() => return Ok(addresses),
+            (Err(error), _) | (_, Ok(Ok(Err(error)))) => error.to_string(),
+            (_, Ok(_)) => "it has no address".to_owned(),
+            (_, Err(_)) => format!("no response from the name server within {} ms", limit.as_millis()),
+        };
+        Err(format!("{UNRESOLVED}: {reason}"))
+    }
+}
 
 /// Returns the result of the first attempt that succeeds, and cancels the others. Attempts start in order, each 250 ms
 /// after the previous one, or as soon as one fails.

@@ -5,7 +5,7 @@ mod history;
 mod progress;
 
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::json;
@@ -24,7 +24,7 @@ use self::options::BenchConfig;
 use self::progress::{FinishedRun, wait_with_progress};
 use super::command::{CliError, CommandOutput, print_stderr};
 use super::format::merge_json;
-use super::options::{TOKEN_HINT, connect_error};
+use super::options::{TOKEN_HINT, connect_error, first_address};
 
 /// Minimum pipeline depth during the preload.
 const MIN_PRELOAD_PIPELINE: u16 = 16;
@@ -144,8 +144,7 @@ fn start(
 /// Resolves a comma-separated list of addresses, and checks that a node responds at each.
 fn probe_nodes(list: &str, tls: Option<&ClientTls>, codec: &SloopCodec) -> Result<Vec<SocketAddr>, CliError> {
     let probe = |node: &str| {
-        let mut addresses = node.to_socket_addrs().map_err(|error| connect_error(node, error))?;
-        let address = addresses.next().ok_or_else(|| connect_error(node, "the host name does not resolve"))?;
+        let address = first_address(node)?;
         match driver::probe(address, tls, codec) {
             Ok(()) => Ok(address),
             Err(reason) if reason == ServerError::Unauthorized.to_string() => {

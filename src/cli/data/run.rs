@@ -71,6 +71,7 @@ pub(super) fn client_config(node: &ClientArgs) -> Result<ClientConfig, CliError>
     }
     if let Some(deadline) = &node.deadline {
         config.deadline = parse_duration_arg("--deadline", deadline)?;
+        config.lookup_timeout = config.lookup_timeout.min(config.deadline);
     }
     Ok(config)
 }

@@ -1,10 +1,14 @@
 """Ordinary mistakes raise an error of this package that says what is wrong."""
 
 import math
+import os
 import socket
 import ssl
+import subprocess
+import sys
 import time
 from datetime import datetime, timedelta
+from pathlib import Path
 
 import pytest
 
@@ -143,6 +147,27 @@ def test_unreachable_nodes_are_named(connect, node, hosts):
         return ":1: Connection refused" in str(raised.value) and "missing:7600: cannot resolve" in str(raised.value)
 
     wait_until(names_both_reasons)
+
+
+SILENT_NAME_SERVER = """
+import asyncio, socket, threading, sloop
+
+socket.getaddrinfo = lambda *arguments, **options: threading.Event().wait()
+
+async def get(timeout):
+    async with sloop.AsyncClient("n1.test", timeout=timeout) as client:
+        await client.get("k")
+
+"""
+
+
+@pytest.mark.parametrize("timeout", [0.3, 2.3])
+@pytest.mark.parametrize("call", ['sloop.Client("n1.test", timeout={}).get("k")', "asyncio.run(get({}))"])
+def test_name_server_that_never_responds(call, timeout):
+    command = [sys.executable, "-c", SILENT_NAME_SERVER + call.format(timeout)]
+    source = {"PYTHONPATH": str(Path(sloop.__file__).parent.parent)}
+    errors = subprocess.run(command, env=os.environ | source, capture_output=True, text=True, timeout=60).stderr
+    assert "n1.test:7600: cannot resolve the host name: no response from the name server" in errors.splitlines()[-1]
 
 
 def test_port_that_never_responds(connect):

@@ -3,14 +3,15 @@
 import asyncio
 import inspect
 import math
-import socket
 import ssl
+import threading
 from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
 from functools import partial
 from time import monotonic
 from typing import Any, TypeVar, cast
 
-from ._backend import Backend, Connection, Endpoint, configure_socket
+from ._backend import Backend, Connection, Endpoint, configure_socket, look_up
 from ._config import Address
 from ._session import PROBE_DELAY, Exchange, Session
 from .errors import Error
@@ -145,7 +146,18 @@ class AsyncioBackend(Backend):
         return self.loop.is_closed()
 
     async def resolve(self, address: Address) -> list[str]:
-        return list({str(info[4][0]) for info in await self.loop.getaddrinfo(*address, type=socket.SOCK_STREAM)})
+        found: Future[list[str]] = Future()
+
+        def run() -> None:
+            if found.set_running_or_notify_cancel():
+                try:
+                    found.set_result(look_up(address))
+                except OSError as error:
+                    found.set_exception(error)
+
+        # A lookup cannot be cancelled. In the loop's executor, it would keep the program from exiting.
+        threading.Thread(target=run, name="sloop", daemon=True).start()
+        return await asyncio.wrap_future(found)
 
     async def connect(self, endpoint: Endpoint, tls: ssl.SSLContext | None, hello: bytes, timeout: float) -> Connection:
         connection = TransportConnection(endpoint, self)

@@ -112,6 +112,11 @@ class Backend(ABC):
         """Calls a function of the application, and returns its result."""
 
 
+def look_up(address: Address) -> list[str]:
+    """Returns the IP addresses of a host. It blocks for as long as the name server takes."""
+    return list({str(info[4][0]) for info in socket.getaddrinfo(*address, type=socket.SOCK_STREAM)})
+
+
 def configure_socket(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

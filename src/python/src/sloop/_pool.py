@@ -9,7 +9,7 @@ import random
 import ssl
 import threading
 from collections.abc import Awaitable, Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from time import monotonic
 from typing import Any
@@ -50,6 +50,17 @@ class _Discovery:
     addresses: list[Address]
     finished: Event
     error: Error | None = None
+    # The addresses that are waiting for the name server.
+    resolving: set[Address] = field(default_factory=set)
+
+    def describe(self, errors: list[Error]) -> str:
+        """Explains why each address has failed. `errors` are those of the first addresses."""
+        unresolved = "cannot resolve the host name: no response from the name server"
+        reasons = [
+            f"{address}: {unresolved if address in self.resolving else error}"
+            for address, error in zip(self.addresses, errors, strict=False)
+        ]
+        return "cannot connect to " + "; ".join(reasons)
 
 
 class Pool:
@@ -203,11 +214,10 @@ class Pool:
 
     async def _run_discovery(self, discovery: _Discovery) -> None:
         try:
-            errors = await self._race([partial(self._open, address, ANY_CORE) for address in discovery.addresses])
+            errors = await self._race([partial(self._open, discovery, address) for address in discovery.addresses])
             if errors:
-                reasons = [f"{address}: {error}" for address, error in zip(discovery.addresses, errors, strict=False)]
                 error = discovery.error = copy.copy(_most_relevant(errors))
-                error.args = ("cannot connect to " + "; ".join(reasons),)
+                error.args = (discovery.describe(errors),)
                 error.retryable = not isinstance(error, AuthenticationError) and any(each.retryable for each in errors)
         finally:
             with self._mutex:
@@ -221,7 +231,7 @@ class Pool:
         if discovery.error:
             raise discovery.error
         if not is_finished or monotonic() >= deadline:
-            raise Unavailable(f"cannot connect to {', '.join(map(str, discovery.addresses))}: {_no_response()}")
+            raise Unavailable(discovery.describe([_no_response()] * len(discovery.addresses)))
 
     async def _race(self, attempts: list[Callable[[], Awaitable[object]]]) -> list[Error]:
         """Waits until one of the attempts succeeds. If none does, returns the errors of those that were started.
@@ -256,16 +266,19 @@ class Pool:
                     break
         return [outcomes.get(i) or _no_response() for i in range(len(attempts))]
 
-    async def _open(self, address: Address, core: int) -> None:
+    async def _open(self, discovery: _Discovery, address: Address) -> None:
         """Adds a connection to the first IP address of a host that responds."""
+        discovery.resolving.add(address)
         try:
-            ips = await self._backend.resolve(address)
+            ips = [address.host] if address.is_ip else await self._backend.resolve(address)
         except OSError as error:
             raise Unavailable(f"cannot resolve the host name: {_describe(error)}") from error
+        finally:
+            discovery.resolving.discard(address)
         random.shuffle(ips)
         if len(ips) == 1:
-            await self._open_at(address, ips[0], core)
-        elif errors := await self._race([partial(self._open_at, address, ip, core) for ip in ips]):
+            await self._open_at(address, ips[0], ANY_CORE)
+        elif errors := await self._race([partial(self._open_at, address, ip, ANY_CORE) for ip in ips]):
             raise _most_relevant(errors)
 
     async def _open_wanted(self, wanted: Target, address: Address) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from time import monotonic
 from typing import Any, TypeVar
 
-from ._backend import Backend, Connection, Endpoint, configure_socket
+from ._backend import Backend, Connection, Endpoint, configure_socket, look_up
 from ._config import Address
 from ._session import Exchange, Session
 from .errors import ArgumentTypeError
@@ -102,7 +102,7 @@ class ThreadBackend(Backend):
     multiplexes = False
 
     async def resolve(self, address: Address) -> list[str]:
-        return list({str(info[4][0]) for info in socket.getaddrinfo(*address, type=socket.SOCK_STREAM)})
+        return look_up(address)
 
     async def connect(self, endpoint: Endpoint, tls: ssl.SSLContext | None, hello: bytes, timeout: float) -> Connection:
         session = Session(endpoint.address, monotonic())

@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::UdpSocket;
 use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -12,8 +13,8 @@ use sloop_loadgen::now;
 use tempfile::TempDir;
 
 use super::test_cluster::TestCluster;
-use crate::command::Run;
-use crate::harness::{SLOOP, strings};
+use crate::command::{Finished, Run};
+use crate::harness::{SLOOP, eventually, strings};
 use crate::machine::{private_address, require_root, temp_dir};
 use crate::timing::Timing;
 
@@ -72,6 +73,32 @@ fn commands_fail_over_between_resolved_addresses() {
             command.args(args.split(' ')).env("SLOOP_TOKEN", "secret").run().ok();
         }
         node.signal(Signal::CONT);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn commands_do_not_wait_for_the_name_server() {
+    let resolver = Resolver::new();
+    resolver.set_hosts("");
+    let commands = [
+        "get k --addr n1.test:7600 --deadline 100ms",
+        "put k v --addr n1.test:7600,n2.test:7600 --deadline 100ms",
+        "cluster status --http n1.test:7601",
+        "wait --for ready --timeout 1s --http n1.test:7601",
+        "bench --addr n1.test:7600",
+    ];
+    let children = commands.map(|args| {
+        let mut command = command(&resolver.wrapper(), Path::new(SLOOP), is_host_variable);
+        // A lookup then takes longer than the test waits.
+        command.env("RES_OPTIONS", "timeout:30 attempts:5");
+        command.args(args.split(' ')).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    });
+    for mut child in children {
+        eventually("the command exits", || child.try_wait().unwrap().is_some());
+        let error = Finished::wait(child).error();
+        assert!(error.contains("could not be resolved: no response from the name server"), "{error}");
+        assert!(!error.contains("sloop dev"), "{error}");
     }
 }
 

@@ -30,6 +30,25 @@ def test_addresses_have_a_default_port(nodes, parsed):
     assert repr(sloop.Client(nodes, token="secret")) == f"Client({parsed!r})"
 
 
+@pytest.mark.parametrize(
+    ("token", "problem"),
+    [
+        ("hunter\nsecond", "a line break at position 7"),
+        ("hunter\r\nsecond\r\n", "a line break at position 7"),
+        ("Bearer hunter", "a space at position 7"),
+        ("hunter\0", "a control character"),
+        ("hunter\ufeff", "a byte order mark"),
+        ("\u201chunter\u201d", "not ASCII at position 1"),
+        ("hunter".encode("utf-16"), "UTF-16"),
+        ("hunter".encode("utf-8-sig").decode("cp1252"), "byte order mark"),
+    ],
+)
+def test_malformed_token_is_explained(connect, token, problem):
+    with pytest.raises(ArgumentError, match=problem) as raised:
+        connect("localhost", token=token)
+    assert "hunter" not in str(raised.value)
+
+
 def test_invalid_settings(connect):
     for nodes in ["", "a,", "a:", ":7600", "7600", "a:b", "a:0", "a:65536", "a b", "[::1"]:
         with pytest.raises(ArgumentError, match="is not the address of a node"):

@@ -35,6 +35,11 @@ def test_replica_may_have_the_seeds_name(secure, destinations):
     wait_until(lambda: client.put(key, "1") and destinations[key] == ("n2", 0))
 
 
+def test_token_from_a_file_with_a_byte_order_mark(secure, secure_nodes):
+    token = (secure_nodes[0].directory / "shop.token").read_text().strip()
+    secure(token=f"\ufeff{token}\r\n").ping()
+
+
 @pytest.mark.parametrize("token", [None, "wrong"])
 def test_wrong_token(secure, token):
     with pytest.raises(sloop.AuthenticationError, match=r"sloop\.internal:7600: .*token"):

@@ -1,9 +1,11 @@
 """The settings of a client."""
 
+import codecs
 import ipaddress
 import os
 import re
 import ssl
+import sys
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -15,6 +17,16 @@ DEFAULT_PORT = 7600
 """The port of the binary protocol, which is used if an address has none."""
 
 DEFAULT_TIMEOUT = 5.0
+
+MAX_TOKEN_BYTES = 256
+
+_INVISIBLE = {
+    b"\n": "a line break",
+    b"\r": "a line break",
+    b" ": "a space",
+    b"\t": "a tab",
+    codecs.BOM_UTF8: "a byte order mark",
+}
 
 
 class Address(NamedTuple):
@@ -72,14 +84,30 @@ class Config:
         self.seeds = list(dict.fromkeys(map(parse_address, nodes.split(",") if isinstance(nodes, str) else nodes)))
         if not self.seeds:
             raise ArgumentError("nodes must contain at least one address")
-        # Tokens contain no whitespace, but one that was read from a file ends with a newline.
-        self.token = b"" if token is None else to_bytes("token", token, 256).strip()
+        self.token = b"" if token is None else _parse_token(token)
         self.timeout = to_timeout(timeout)
         self.tls = _tls_context(tls_ca, ssl_context)
         self.routing = routing
 
     def __str__(self) -> str:
         return ",".join(map(str, self.seeds))
+
+
+def _parse_token(token: object) -> bytes:
+    """Checks a token, and removes what editors add to its file. No error reveals the token."""
+    data = to_bytes("token", token, sys.maxsize).removeprefix(codecs.BOM_UTF8).strip()
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise ArgumentError("token is UTF-16 text: save its file as UTF-8")
+    # Windows reads files in a legacy encoding by default.
+    if data.startswith(codecs.BOM_UTF8.decode("cp1252").encode()):
+        raise ArgumentError('token starts with a byte order mark: read its file with encoding="utf-8"')
+    if invalid := re.search(rb"\xef\xbb\xbf|[^!-~]", data):
+        other = "a control character" if invalid[0].isascii() else "a character that is not ASCII"
+        raise ArgumentError(
+            f"token has {_INVISIBLE.get(invalid[0], other)} at position {invalid.start() + 1}, "
+            "but must be one line of visible ASCII characters: check how it was copied or read"
+        )
+    return to_bytes("token", data, MAX_TOKEN_BYTES)
 
 
 def _tls_context(ca: object, context: object) -> ssl.SSLContext | None:

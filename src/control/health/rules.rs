@@ -57,8 +57,19 @@ pub(crate) fn assess(
     }
     findings.extend(rules.too_few_nodes());
     findings.extend(rules.upgrade());
+    if !collects_garbage(view) {
+        for finding in &mut findings {
+            if [Kind::DISK_FULL.name(), Kind::DISK_LOW.name()].contains(&finding.name.as_str()) {
+                finding.advice += " Deleted keys keep some space until you run `sloop cluster finalize-upgrade`.";
+            }
+        }
+    }
     findings.sort_by_key(|finding| finding.severity);
     ClusterHealth { partitions, findings }
+}
+
+fn collects_garbage(view: &View) -> bool {
+    view.version >= ClusterVersion::SECOND
 }
 
 struct Rules<'a> {
@@ -329,10 +340,12 @@ impl Rules<'_> {
         let upgraded = versions.iter().filter(|version| **version == newest).count();
         (newest > self.view.version.0).then(|| {
             let mut detail = format!("{upgraded} of {} nodes support it.", versions.len());
-            if self.view.version < ClusterVersion::SECOND {
-                detail += " No keys are garbage-collected until the upgrade is finalized.";
+            let mut kind = Kind::UPGRADING;
+            if !collects_garbage(self.view) {
+                detail += " Deleted and expired keys take more and more space until the upgrade is finalized.";
+                kind = Kind::UPGRADE_NOT_FINALIZED;
             }
-            Kind::UPGRADING.of_cluster(
+            kind.of_cluster(
                 format!("The upgrade from cluster version {} to {newest} is not finalized", self.view.version),
                 detail,
                 "When all do, and you no longer need to downgrade, run `sloop cluster finalize-upgrade`.",

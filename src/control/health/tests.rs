@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use serde_json::json;
 use sloop_admin_api::cluster::{MemberState, MemberStatus};
-use sloop_admin_api::health::{ClusterHealth, Goal, NoQuorum};
+use sloop_admin_api::health::{ClusterHealth, Goal, NoQuorum, Severity};
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::membership::ClockOffset;
 use sloop_replication::ring::{
     ChangeStep, Layout, LayoutChange, LayoutNode, Liveness, Member, ReplicationConfig, View,
@@ -14,6 +15,7 @@ use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::NodeId;
 
+use super::finding::Kind;
 use super::report::{Disk, load_findings};
 use super::{NodeReport, assess};
 use crate::timeseries::{CurrentStats, Sample, TimeSeries};
@@ -231,5 +233,20 @@ fn few_failed_requests_are_not_critical() {
         let counts = [("quorum".to_owned(), failed), ("ok".to_owned(), ok)].into();
         series.add((Sample { counts, ..Sample::default() }, CurrentStats::default()));
         assert_eq!(load_findings("n0", &series)[0].severity, severity, "{failed} failed and {ok} succeeded");
+    }
+}
+
+#[test]
+fn upgrade_is_a_warning_while_it_holds_up_garbage_collection() {
+    for (version, severity) in [(ClusterVersion::FIRST, Severity::Warning), (ClusterVersion::SECOND, Severity::Info)] {
+        let mut cluster = Cluster::new(3);
+        cluster.view.version = version;
+        for node in &mut cluster.nodes {
+            node.max_cluster_version = Some(version.0 + 1);
+        }
+        cluster.reports[1].findings.push(Kind::DISK_FULL.of_node("n1", "has a full disk", "Cause.", "Delete keys."));
+        let [disk, upgrade] = &cluster.health().findings[..] else { panic!("{:?}", cluster.findings()) };
+        assert!(upgrade.severity == severity && upgrade.advice.contains("finalize-upgrade"), "{upgrade}");
+        assert_eq!(disk.advice.contains("finalize-upgrade"), severity == Severity::Warning);
     }
 }

@@ -107,6 +107,7 @@ fn upgrade_and_downgrade_fail_no_request() {
     if old_version < ClusterVersion::SECOND {
         let reply = loaded.redis(0, "ZADD scores 1 ann");
         assert!(reply.contains("sloop cluster finalize-upgrade"), "{reply}");
+        loaded.cluster.node(0).wait_for_log("upgrade_not_finalized");
     }
 
     loaded.cluster.admin(0, &["finalize-upgrade", "--yes"]);

@@ -78,16 +78,12 @@ impl Database {
     }
 
     pub(crate) fn pattern(self, glob: &[u8]) -> Result<Pattern, Error> {
-        Ok(Pattern { db: self, glob: checked_glob(glob)?, text: Bytes::copy_from_slice(glob) })
+        Ok(Pattern { db: self, glob: checked_glob(glob, MAX_PATTERN_BYTES)?, text: Bytes::copy_from_slice(glob) })
     }
 }
 
-pub(crate) fn checked_glob(glob: &[u8]) -> Result<Glob, Error> {
-    if glob.len() > MAX_PATTERN_BYTES {
-        Err(too_long("pattern", glob.len(), MAX_PATTERN_BYTES))
-    } else {
-        Ok(Glob::new(glob))
-    }
+pub(crate) fn checked_glob(glob: &[u8], max_bytes: usize) -> Result<Glob, Error> {
+    if glob.len() > max_bytes { Err(too_long("pattern", glob.len(), max_bytes)) } else { Ok(Glob::new(glob)) }
 }
 
 pub(crate) fn too_long(what: &str, bytes: usize, max: usize) -> Error {

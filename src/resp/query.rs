@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
-use sloop_wire::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::message::Outcome;
 use sloop_wire::types::Value;
 
-use crate::database::{checked_glob, too_long};
+use crate::database::checked_glob;
 use crate::error::Error;
 use crate::format::value;
 use crate::hashes::get;
@@ -16,6 +16,9 @@ use crate::reply::{Protocol, format_float, put_array, put_bulk, put_bulk_or_null
 use crate::sorted_sets;
 use crate::strings::{integer, scan_count, scan_cursor};
 use crate::value::{Hash, ValueType, decode_hash, decode_sorted_set, decode_string};
+
+/// Maximum length of the pattern of HSCAN or ZSCAN, which bounds the time for matching a value of any size.
+const MAX_PATTERN_BYTES: usize = 255;
 
 /// Computes a reply from the result of a get.
 #[derive(Clone, Debug)]
@@ -100,10 +103,8 @@ impl Query {
 fn scan(out: &mut BytesMut, args: Args, mut hash: Hash) -> Result<(), Error> {
     // Redis ignores invalid options if the key has no value.
     let pattern = scan_pattern(args).or_else(|error| if hash.is_empty() { Ok(None) } else { Err(error) })?;
-    if let Some(glob) = pattern.filter(|pattern| pattern != b"*").map(checked_glob).transpose()? {
-        if let Some([field, _]) = hash.iter().find(|[field, _]| field.len() > MAX_KEY_BYTES) {
-            return Err(too_long("name to match", field.len(), MAX_KEY_BYTES));
-        }
+    if let Some(pattern) = pattern.filter(|pattern| pattern != b"*") {
+        let glob = checked_glob(pattern, MAX_PATTERN_BYTES)?;
         hash.retain(|[field, _]| glob.matches(field));
     }
     put_array(out, 2);

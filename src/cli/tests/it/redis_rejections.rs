@@ -136,6 +136,13 @@ fn failed_transaction_says_whether_it_has_written_other_keys() {
 }
 
 #[test]
+fn scan_matches_long_fields() {
+    let (_node, mut client) = start();
+    let set = format!("HSET k {} v", "f".repeat(3_000));
+    assert_eq!(exec(&mut client, &[&set, "HSCAN k 0 MATCH *g"]), "[:1 [0 []]]");
+}
+
+#[test]
 fn errors_that_redis_gives_too_stay_in_the_array() {
     let (_node, mut client) = start();
     let reply =

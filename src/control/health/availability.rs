@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 
 use sloop_admin_api::health::{NoQuorum, PartitionHealth};
 use sloop_replication::quorum::Quorums;
-use sloop_replication::ring::{Layout, View};
+use sloop_replication::ring::{Layout, Member, View};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
-use super::report::{Disk, Reports};
+use super::model::{Disk, Outage, Reports};
 
 /// The availability of the partitions to the clients of `view.me`.
 pub(super) struct Availability<'a> {
@@ -58,20 +58,27 @@ impl Availability<'_> {
         self.view.members.len().min(layout.replication().n.into()).max(layout.replica_count())
     }
 
-    pub(super) fn count_without_quorum(&self) -> NoQuorum {
-        let mut counts = NoQuorum::default();
-        for partition in self.partitions() {
-            let reads = self.can_read(partition);
-            let writes = self.can_write(partition);
-            let linearizable_writes = self.has_majority(partition, |disk| disk == Disk::Working);
-            let linearizable_reads = linearizable_writes || self.has_majority(partition, |disk| disk != Disk::Failed);
-            counts.any += u32::from(!(reads && writes && linearizable_writes));
-            counts.reads += u32::from(!reads);
-            counts.writes += u32::from(!writes);
-            counts.linearizable_reads += u32::from(!linearizable_reads);
-            counts.linearizable_writes += u32::from(!linearizable_writes);
+    pub(super) fn outage(&self) -> Outage {
+        let failing = |works: &dyn Fn(Partition) -> bool| {
+            self.partitions().filter(|partition| !works(*partition)).map(|partition| partition.0).collect()
+        };
+        Outage {
+            reads: failing(&|partition| self.can_read(partition)),
+            writes: failing(&|partition| self.can_write(partition)),
+            linearizable: failing(&|partition| self.has_majority(partition, |disk| disk == Disk::Working)),
         }
-        counts
+    }
+
+    pub(super) fn count_without_quorum(&self) -> NoQuorum {
+        let outage = self.outage();
+        let is_unreadable = |partition: &&u16| !self.has_majority(Partition(**partition), |disk| disk != Disk::Failed);
+        NoQuorum {
+            any: outage.count() as u32,
+            reads: outage.reads.len() as u32,
+            writes: outage.writes.len() as u32,
+            linearizable_reads: outage.linearizable.iter().filter(is_unreadable).count() as u32,
+            linearizable_writes: outage.linearizable.len() as u32,
+        }
     }
 
     fn can_read(&self, partition: Partition) -> bool {
@@ -154,7 +161,7 @@ impl Availability<'_> {
     }
 
     /// Returns whether this node reaches another, directly or through a coordinator.
-    fn is_reachable(&self, node: NodeId) -> bool {
+    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
         self.view.is_up(node)
             && self.reports.keys().any(|via| self.reaches(self.view.me, *via) && self.reaches(*via, node))
     }
@@ -178,4 +185,10 @@ impl Availability<'_> {
     fn partitions(&self) -> impl Iterator<Item = Partition> {
         (0..self.view.layout.partitions()).map(Partition)
     }
+}
+
+/// Returns the other members that this node sends requests to.
+pub(super) fn peers(view: &View) -> impl Iterator<Item = &Member> {
+    let is_peer = |node| node != view.me && view.write_layouts().any(|layout| layout.contains(node));
+    view.members.iter().filter(move |member| is_peer(member.node))
 }

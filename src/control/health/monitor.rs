@@ -1,16 +1,18 @@
 //! Assesses the health in the background, for the metrics, the log and the readiness check.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use sloop_admin_api::health::Finding;
 use sloop_replication::ring::View;
+use sloop_wire::timeouts::LINK_CHECK_INTERVAL;
 use tokio::time::sleep;
 
+use super::availability::peers;
 use super::finding::Kind;
+use super::model::Disk;
 use super::readiness::{self, Problem};
-use super::report::Disk;
 use crate::http::{cluster_status, collect_stats};
 use crate::node::NodeContext;
 use crate::peer_slots::peer_cores;
@@ -18,12 +20,15 @@ use crate::peer_slots::peer_cores;
 /// Every node queries all others, so the interval grows with the cluster to keep the load on each node constant.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_secs(1);
 
+/// The same for a node that cannot reach a member that is up, since its readiness then depends on the reports.
+const PARTITIONED_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(100);
+
 const DISK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Monitors the cluster and this node's disk. Never returns.
 pub async fn run(node: NodeContext) {
     node.wait_until_serving().await;
-    tokio::join!(watch_cluster(&node), log_disk_failures(&node));
+    tokio::join!(watch_cluster(&node), watch_links(&node), log_disk_failures(&node));
 }
 
 async fn watch_cluster(node: &NodeContext) {
@@ -36,7 +41,7 @@ async fn watch_cluster(node: &NodeContext) {
             warn_of_descriptors(node, view, &mut recommended_limit);
             let stats = collect_stats(node, view, |_| None).await;
             // A peer that is reachable but has sent no report is assumed to work.
-            let has_working_peer = readiness::peers(view).any(|peer| match stats.get(&peer.node) {
+            let has_working_peer = peers(view).any(|peer| match stats.get(&peer.node) {
                 Some(stats) => stats.health.is_ready && stats.health.disk != Disk::Failed,
                 None => readiness::can_reach(node, view, peer.node),
             });
@@ -58,6 +63,52 @@ fn warn_of_upgrade(findings: &[Finding], previous: &[Finding]) {
         && !previous.iter().any(|earlier| earlier.name == name && earlier.cause == finding.cause)
     {
         tracing::warn!(finding = name, "{finding}");
+    }
+}
+
+/// Keeps the reports that the readiness check compares this node with up to date.
+async fn watch_links(node: &NodeContext) {
+    let current = || {
+        let view = node.snapshot.borrow().view.clone();
+        view.map(|view| readiness::unreachable(node, &view)).unwrap_or_default()
+    };
+    loop {
+        let unreachable = current();
+        let changed = async {
+            while current() == unreachable {
+                sleep(LINK_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = changed => {}
+            () = poll_peers(node, &unreachable), if !unreachable.is_empty() => {}
+        }
+    }
+}
+
+/// Collects the reports of the reachable peers again and again, as long as an `unreachable` member is up. Otherwise no
+/// peer reaches more than this node does. Never returns.
+async fn poll_peers(node: &NodeContext, unreachable: &BTreeSet<String>) {
+    let mut was_partitioned = false;
+    loop {
+        let view = node.snapshot.borrow().view.clone();
+        let mut members = 1;
+        if let Some(view) = view {
+            let (missing, reachable): (Vec<_>, Vec<_>) =
+                peers(&view).cloned().partition(|peer| unreachable.contains(&*peer.name));
+            let is_partitioned = missing.iter().any(|peer| view.is_up(peer.node));
+            if is_partitioned {
+                let mut stats = collect_stats(node, &View { members: reachable, ..View::clone(&view) }, |_| None).await;
+                stats.remove(&view.me);
+                let reports = stats.into_iter().map(|(peer, stats)| (peer, stats.health)).collect();
+                node.service.set_reports(unreachable.clone(), reports);
+            } else if was_partitioned {
+                node.service.set_reports(unreachable.clone(), BTreeMap::new());
+            }
+            was_partitioned = is_partitioned;
+            members = u32::try_from(view.members.len()).unwrap_or(u32::MAX);
+        }
+        sleep(PARTITIONED_INTERVAL_PER_MEMBER * members).await;
     }
 }
 

@@ -4,18 +4,19 @@
 //! some requests. So a node stays ready with a full disk, corrupt data or a broken link, and even with a failed disk if
 //! no other node is better off.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use sloop_admin_api::health::Finding;
 use sloop_replication::membership::MemberRecord;
-use sloop_replication::quorum::Quorums;
-use sloop_replication::ring::{Member, View};
+use sloop_replication::ring::View;
 use sloop_runtime::metrics::heartbeat::{DirectoryFault, LinkState, Unresponsive};
-use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, NodeId};
 
+use super::availability::peers;
 use super::finding::Kind;
+use super::service::Rival;
 use crate::link_failures::LinkFailure;
 use crate::node::{NodeContext, Phase};
 
@@ -38,10 +39,21 @@ pub(crate) enum Problem {
     Rejoining,
     #[error("a TLS certificate has expired or is not valid yet, and tls_required is set")]
     CertificateInvalid,
-    /// Too few members are reachable for a quorum. `reachable` members of the layout respond to gossip and have working
-    /// data links.
-    #[error("too few members are reachable ({reachable} of {all}; a read needs {read}, and a write {write})")]
-    NoQuorum { reachable: usize, all: usize, read: u8, write: u8, advice: &'static str },
+    /// Another node may serve more. `reachable` of the layout's `members` respond to gossip and have working data
+    /// links.
+    #[error(
+        "{failing} of {partitions} partitions have no quorum through this node, which reaches {reachable} of {members} \
+         members{}",
+        .better_peer.as_ref().map_or_else(String::new, |peer| format!(", while {peer} serves more"))
+    )]
+    NoQuorum {
+        failing: usize,
+        partitions: u16,
+        reachable: usize,
+        members: usize,
+        better_peer: Option<String>,
+        advice: &'static str,
+    },
 }
 
 impl Problem {
@@ -121,7 +133,7 @@ pub(crate) fn problems(node: &NodeContext) -> Vec<Problem> {
     if snapshot.members.get(node.identity.node).is_some_and(MemberRecord::is_removed) {
         problems.push(Problem::Removed);
     }
-    problems.extend(snapshot.view.as_ref().and_then(|view| quorum_problem(node, view)));
+    problems.extend(quorum_problem(node));
     problems
 }
 
@@ -146,15 +158,14 @@ pub fn are_links_settled(node: &NodeContext) -> bool {
     })
 }
 
-/// Returns the other members that this node sends requests to.
-pub(super) fn peers(view: &View) -> impl Iterator<Item = &Member> {
-    let is_peer = |node| node != view.me && view.write_layouts().any(|layout| layout.contains(node));
-    view.members.iter().filter(move |member| is_peer(member.node))
-}
-
 /// Returns whether a member is this node, or is up and has working data links.
 pub(super) fn can_reach(node: &NodeContext, view: &View, member: NodeId) -> bool {
     member == view.me || (view.is_up(member) && node.heartbeats.link_state(member) == LinkState::Working)
+}
+
+/// Returns the names of the peers that are down, or to which the data links do not work.
+pub(super) fn unreachable(node: &NodeContext, view: &View) -> BTreeSet<String> {
+    peers(view).filter(|peer| !can_reach(node, view, peer.node)).map(|peer| peer.name.to_string()).collect()
 }
 
 /// Explains why the data links to a peer do not work, unless they do.
@@ -177,37 +188,29 @@ pub(super) fn link_problem(node: &NodeContext, peer: NodeId) -> Option<(Kind, Li
     Some((kind, LinkFailure { cause: cause.to_owned(), advice }))
 }
 
-/// Reports a problem if too few members are reachable for both reads and writes, or for one of them while a larger part
-/// of the cluster may be serving both. For a local quorum, only the members in this node's region count.
-fn quorum_problem(node: &NodeContext, view: &View) -> Option<Problem> {
-    let is_linked = |peer: &NodeId| can_reach(node, view, *peer);
-    let nodes = view.layout.nodes();
-    let is_in_minority = 2 * nodes.iter().filter(|node| is_linked(&node.id)).count() < nodes.len();
-    view.write_layouts().find_map(|layout| {
-        let quorums = Quorums::of(layout);
-        // Regions hold about the same number of replicas of every partition.
-        let outside = view.outside_local_quorum(layout, Partition(0)).len();
-        let local = quorums.majority_of(layout.replica_count() - outside).needed();
-        let read = if quorums.has_local_reads { local } else { quorums.r };
-        let write = if quorums.has_local_writes { local } else { quorums.w };
-        let problems =
-            [(read, quorums.has_local_reads), (write, quorums.has_local_writes)].map(|(needed, is_local)| {
-                let counts = |peer: &NodeId| !is_local || outside == 0 || view.is_in_local_region(layout, *peer);
-                let all = layout.nodes().iter().map(|node| node.id).filter(counts);
-                let up = all.clone().filter(|peer| view.is_up(*peer));
-                let reachable = up.clone().filter(is_linked).count();
-                if reachable >= usize::from(needed) {
-                    return None;
-                }
-                let advice = match up.filter(|peer| *peer != view.me).find_map(|peer| link_problem(node, peer)) {
-                    Some((_, failure)) => failure.advice,
-                    None => "Start the members that are down, or restore the network to them.",
-                };
-                Some(Problem::NoQuorum { reachable, all: all.count(), read, write, advice })
-            });
-        // Reads use only one of the layouts.
-        let serves_nothing = layout.id() == view.layout.id() && problems.iter().all(Option::is_some);
-        if serves_nothing || is_in_minority { problems.into_iter().flatten().next() } else { None }
+/// Reports a problem if this node defers to others, because it lacks quorums that they may have.
+fn quorum_problem(node: &NodeContext) -> Option<Problem> {
+    let view = &node.snapshot.borrow().view.clone()?;
+    let unreachable = unreachable(node, view);
+    let service = node.service.get(view, &unreachable);
+    let better_peer = match service.defers_to? {
+        Rival::OtherSide => None,
+        Rival::Peer(peer) => Some(view.node_name(peer)),
+    };
+    let mut up = peers(view).filter(|peer| view.is_up(peer.node));
+    let advice = match up.find_map(|peer| link_problem(node, peer.node)) {
+        Some((_, failure)) => failure.advice,
+        None if unreachable.is_empty() => "Finish replacing the nodes that `sloop cluster status` names.",
+        None => "Start the members that are down, or restore the network to them.",
+    };
+    let members = view.layout.nodes();
+    Some(Problem::NoQuorum {
+        failing: service.outage.count(),
+        partitions: view.layout.partitions(),
+        reachable: members.iter().filter(|member| can_reach(node, view, member.id)).count(),
+        members: members.len(),
+        better_peer,
+        advice,
     })
 }
 
@@ -216,5 +219,5 @@ fn quorum_problem(node: &NodeContext, view: &View) -> Option<Problem> {
 /// partitioned.
 pub(crate) fn is_unreachable(node: &NodeContext, view: &View, peer: NodeId) -> bool {
     let is_broken = matches!(node.heartbeats.link_state(peer), LinkState::Disconnected | LinkState::Stalled);
-    is_broken && view.is_up(peer) && quorum_problem(node, view).is_none()
+    is_broken && view.is_up(peer) && quorum_problem(node).is_none()
 }

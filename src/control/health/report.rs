@@ -1,18 +1,18 @@
 //! What a node reports about its own health.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
 use sloop_admin_api::format::age;
 use sloop_admin_api::health::Finding;
 use sloop_lsm::Shortage;
 use sloop_replication::ring::{Member, View};
 use sloop_runtime::disk_threads::maintenance::StoreHealth;
 use sloop_tls::EXPIRY_WARNING;
-use sloop_wire::types::NodeId;
 
+use super::availability::peers;
 use super::finding::Kind;
-use super::readiness::{self, Problem, peers};
+use super::model::{Disk, NodeReport};
+use super::readiness::{self, Problem};
 use crate::link_failures::LinkFailure;
 use crate::node::NodeContext;
 use crate::peer_slots::peer_cores;
@@ -27,40 +27,6 @@ const MAX_P99_MS: f64 = 500.0;
 const MAX_BACKPRESSURE: f64 = 0.25;
 /// Minimum fraction of the disk that should be available for puts.
 const MIN_WRITABLE: f64 = 0.2;
-
-/// The reports of the members that have responded.
-pub(crate) type Reports<'a> = BTreeMap<NodeId, &'a NodeReport>;
-
-/// The part of a cluster's health that only one node knows.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct NodeReport {
-    /// Whether the node passes its readiness check.
-    pub(crate) is_ready: bool,
-    pub(super) findings: Vec<Finding>,
-    /// Version of the newest layout that the node knows.
-    pub(super) layout: u64,
-    pub(super) disk: Disk,
-    /// The members to which the node has no working link.
-    pub(super) unreachable: BTreeSet<String>,
-    /// The partitions in which the node has unreadable keys, or has lost keys that it has not restored yet.
-    pub(super) corrupt: BTreeSet<u16>,
-    /// The partitions in which the node does not vote on linearizable keys.
-    pub(super) not_voting: BTreeSet<u16>,
-}
-
-/// A `full` disk stores deletes but no puts, and a `failed` one stores nothing.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename_all = "camelCase")]
-pub(super) enum Disk {
-    #[default]
-    Working,
-    Full,
-    #[serde(other)]
-    Failed,
-}
 
 impl NodeReport {
     /// Reports on this node. It never touches the disk, which may hang.
@@ -102,11 +68,14 @@ impl NodeReport {
 
         let view = node.snapshot.borrow().view.clone();
         let mut unreachable = BTreeSet::new();
+        let mut outage = None;
         if let Some(view) = &view {
             findings.extend(descriptor_finding(node, view));
             findings.extend(peers(view).filter_map(|peer| link_finding(node, view, peer)));
-            let cut_off = peers(view).filter(|peer| !readiness::can_reach(node, view, peer.node));
-            unreachable.extend(cut_off.map(|peer| peer.name.to_string()));
+            unreachable = readiness::unreachable(node, view);
+            if problems.iter().all(|problem| matches!(problem, Problem::NoQuorum { .. })) {
+                outage = node.service.get(view, &unreachable).reported_outage();
+            }
         }
         NodeReport {
             is_ready: !problems.iter().any(|problem| problem.is_blocking(node)),
@@ -116,6 +85,7 @@ impl NodeReport {
             unreachable,
             corrupt: store.unreadable.union(&store.missing).map(|partition| partition.0).collect(),
             not_voting: voting.recovering.iter().map(|partition| partition.0).collect(),
+            outage,
         }
     }
 }

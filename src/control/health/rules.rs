@@ -14,7 +14,7 @@ use sloop_wire::types::NodeId;
 
 use super::availability::Availability;
 use super::finding::Kind;
-use super::report::Reports;
+use super::model::Reports;
 
 /// Under load, a few hints are always pending, and replicas always differ briefly.
 const NORMAL_HINTS: u64 = 100;

@@ -1,6 +1,6 @@
 //! Tests the health of clusters that are described by a view and reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::json;
@@ -15,8 +15,11 @@ use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::NodeId;
 
+use super::availability::Availability;
 use super::finding::Kind;
-use super::report::{Disk, load_findings};
+use super::model::{Disk, Outage};
+use super::report::load_findings;
+use super::service::Service;
 use super::{NodeReport, assess};
 use crate::timeseries::{CurrentStats, Sample, TimeSeries};
 
@@ -36,9 +39,13 @@ fn id(index: usize) -> NodeId {
 }
 
 fn layout(zones: &[&str], replication: ReplicationConfig) -> Arc<Layout> {
+    layout_with_partitions(PARTITIONS, zones, replication)
+}
+
+fn layout_with_partitions(partitions: u16, zones: &[&str], replication: ReplicationConfig) -> Arc<Layout> {
     let node = |i: usize| LayoutNode { id: id(i), data_dir_id: 0, zone: zones[i].into(), weight: 1 };
     Arc::new(
-        Layout::bootstrap(PARTITIONS, replication, node(0)).next((0..zones.len()).map(node).collect(), replication),
+        Layout::bootstrap(partitions, replication, node(0)).next((0..zones.len()).map(node).collect(), replication),
     )
 }
 
@@ -93,6 +100,53 @@ impl Cluster {
         [reads, writes, linearizable_reads, linearizable_writes]
     }
 
+    fn cut(&mut self, side: &[usize], other_side: &[usize]) {
+        for a in side {
+            for b in other_side {
+                self.reports[*a].unreachable.insert(format!("n{b}"));
+                self.reports[*b].unreachable.insert(format!("n{a}"));
+            }
+        }
+    }
+
+    /// Returns the running nodes that a node has links to, including itself.
+    fn neighbors(&self, index: usize) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|i| !self.reports[index].unreachable.contains(&format!("n{i}"))).collect()
+    }
+
+    fn running(&self) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|i| self.view.member(id(*i)).unwrap().liveness == Liveness::Up).collect()
+    }
+
+    /// Returns the view of a node, in which gossip marks as down whoever is more than two links away.
+    fn view_of(&self, index: usize) -> View {
+        let near: BTreeSet<NodeId> = self.neighbors(index).iter().flat_map(|i| self.neighbors(*i)).map(id).collect();
+        let mut view = View { me: id(index), ..self.view.clone() };
+        for member in view.members.iter_mut().filter(|member| !near.contains(&member.node)) {
+            member.liveness = Liveness::Down;
+        }
+        view
+    }
+
+    /// Returns what really fails through a node.
+    fn outage(&self, index: usize) -> Outage {
+        let reports = self.reports.iter().enumerate().map(|(i, report)| (id(i), report)).collect();
+        Availability { view: &self.view_of(index), reports: &reports }.outage()
+    }
+
+    /// Lets the running nodes exchange reports with their neighbors, and returns those that are ready.
+    fn ready(&mut self) -> Vec<usize> {
+        let service = |cluster: &Cluster, index: usize| {
+            let others = cluster.neighbors(index).into_iter().filter(|i| *i != index);
+            let reports = others.map(|i| (id(i), &cluster.reports[i])).collect();
+            Service::assess(&cluster.view_of(index), &cluster.reports[index].unreachable, &reports)
+        };
+        for index in self.running() {
+            self.reports[index].outage = service(self, index).reported_outage();
+        }
+        self.running().into_iter().filter(|index| service(self, *index).defers_to.is_none()).collect()
+    }
+
     fn says(&self, text: &str) -> bool {
         self.health().findings.iter().any(|finding| finding.to_string().contains(text))
     }
@@ -129,6 +183,119 @@ fn local_quorums_do_not_cover_linearizable_keys() {
     assert!(cluster.says("64 of 64 partitions have no quorum in region us"));
     cluster.stop(&[5]);
     assert_eq!(cluster.failing(), [0, 0, ALL, ALL]);
+}
+
+fn ready_after_cut(zones: &[&str], replication: ReplicationConfig, side: &[usize], other_side: &[usize]) -> Vec<usize> {
+    let mut cluster = Cluster::with_layout(zones.len(), layout(zones, replication));
+    cluster.cut(side, other_side);
+    cluster.ready()
+}
+
+#[test]
+fn only_the_side_that_serves_more_is_ready() {
+    let default = ReplicationConfig::default();
+    assert_eq!(ready_after_cut(&["a", "a", "b", "b", "c", "c"], default, &[0, 1], &[2, 3, 4, 5]), [2, 3, 4, 5]);
+    assert_eq!(ready_after_cut(&[""; 5], default, &[0, 1], &[2, 3, 4]), [2, 3, 4]);
+    assert_eq!(ready_after_cut(&["a", "b", "c", "c", "c"], default, &[0, 1], &[2, 3, 4]), [0, 1]);
+    assert_eq!(ready_after_cut(&[""; 3], ReplicationConfig { n: 1, r: 1, w: 1 }, &[0], &[1, 2]), [1, 2]);
+    assert_eq!(ready_after_cut(&[""; 3], ReplicationConfig { n: 2, r: 2, w: 2 }, &[0], &[1, 2]), [1, 2]);
+    assert_eq!(ready_after_cut(&[""; 7], ReplicationConfig { n: 5, r: 3, w: 3 }, &[0, 1, 2], &[3, 4, 5, 6]).len(), 4);
+    assert!(ready_after_cut(&[""; 2], default, &[0], &[1]).is_empty());
+}
+
+#[test]
+fn node_that_misses_partitions_of_its_peers_is_not_ready() {
+    let default = ReplicationConfig::default();
+    assert_eq!(ready_after_cut(&[""; 5], default, &[0], &[3, 4]), [1, 2, 3, 4]);
+    assert_eq!(ready_after_cut(&[""; 5], default, &[0], &[4]), [0, 1, 2, 3, 4], "one cut link fails no request");
+
+    let mut cluster = Cluster::new(6);
+    cluster.stop(&[5]);
+    cluster.cut(&[0], &[4]);
+    assert_eq!(cluster.ready(), [0, 1, 2, 3, 4], "the same partitions fail through every node");
+    cluster.cut(&[0], &[3]);
+    assert_eq!(cluster.ready(), [1, 2, 3, 4]);
+}
+
+#[test]
+fn regions_with_local_quorums_stay_ready() {
+    let local = ReplicationConfig { n: 6, r: LOCAL_QUORUM, w: LOCAL_QUORUM };
+    let zones = ["eu/a", "eu/b", "eu/c", "us/a", "us/b", "us/c", "us/c"];
+    assert_eq!(ready_after_cut(&zones, local, &[0, 1, 2], &[3, 4, 5, 6]).len(), 7);
+    assert_eq!(ready_after_cut(&zones, local, &[0], &[1, 2]), [1, 2, 3, 4, 5, 6]);
+}
+
+#[test]
+fn dead_joining_nodes_leave_the_members_ready() {
+    let [current, pending] = [1, 3].map(|count| layout(&vec![""; count], ReplicationConfig::default()));
+    let mut cluster = Cluster::with_layout(4, Arc::clone(&current));
+    cluster.view.change = Some(Arc::new(LayoutChange { current, pending, step: ChangeStep::Transfer }));
+    assert_eq!(cluster.ready(), [0, 1, 2, 3]);
+    cluster.stop(&[1, 2]);
+    assert_eq!(cluster.ready(), [0, 3], "they still serve all reads");
+}
+
+/// Checks readiness for every `step`th set of cut links, with all nodes running and with one dead.
+fn check_readiness_under_cuts(step: usize) {
+    let partitions = 16;
+    let quorums = |n, r, w| ReplicationConfig { n, r, w };
+    let topologies = [
+        (&[""; 4][..], quorums(3, 2, 2)),
+        (&[""; 5], quorums(1, 1, 1)),
+        (&[""; 5], quorums(2, 2, 2)),
+        (&[""; 5], quorums(3, 2, 2)),
+        (&[""; 5], quorums(3, 1, 3)),
+        (&[""; 5], quorums(5, 3, 3)),
+        (&["a", "a", "b", "b", "c"], quorums(3, 2, 2)),
+        (&["eu/a", "eu/b", "us/a", "us/b", "us/c"], quorums(4, LOCAL_QUORUM, LOCAL_QUORUM)),
+    ];
+    for (zones, replication) in topologies {
+        let layout = layout_with_partitions(partitions, zones, replication);
+        let links: Vec<(usize, usize)> = (0..zones.len()).flat_map(|a| (0..a).map(move |b| (a, b))).collect();
+        for faults in (0..2 << links.len()).step_by(step) {
+            let mut cluster = Cluster::with_layout(zones.len(), Arc::clone(&layout));
+            for (bit, (a, b)) in links.iter().enumerate() {
+                if faults & (2 << bit) != 0 {
+                    cluster.cut(&[*a], &[*b]);
+                }
+            }
+            // Without zones, the other sets of cuts differ only in the names of the nodes.
+            let is_renamed =
+                zones[0].is_empty() && !cluster.reports[1..].is_sorted_by_key(|node| node.unreachable.len());
+            let is_first_dead = faults & 1 != 0;
+            if is_renamed || (is_first_dead && !cluster.reports[0].unreachable.is_empty()) {
+                continue;
+            }
+            if is_first_dead {
+                cluster.stop(&[0]);
+            }
+            let case = format!("{zones:?}, {replication:?}, faults {faults:b}");
+            let ready = cluster.ready();
+            let outages: BTreeMap<usize, Outage> =
+                cluster.running().into_iter().map(|i| (i, cluster.outage(i))).collect();
+            assert!(!ready.is_empty() || !outages.values().any(|outage| outage.spares_most(partitions)), "{case}");
+            for (index, outage) in &outages {
+                let mut neighbors = cluster.neighbors(*index).into_iter();
+                let has_flawless_neighbor = neighbors.any(|i| outages[&i].count() == 0);
+                if outage.count() == 0 {
+                    assert!(ready.contains(index), "n{index} serves everything: {case}");
+                } else if outage.is_total(partitions) || (has_flawless_neighbor && replication.r != LOCAL_QUORUM) {
+                    assert!(!ready.contains(index), "n{index} fails requests: {case}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn cluster_that_serves_most_keys_has_a_ready_node() {
+    check_readiness_under_cuts(11);
+}
+
+#[test]
+#[ignore = "slow"]
+fn readiness_is_right_for_every_set_of_cuts() {
+    check_readiness_under_cuts(1);
 }
 
 #[test]

@@ -15,8 +15,9 @@ use crate::metrics::worker::PeerMetrics;
 use crate::net::lane::Lane;
 use crate::net::link::Link;
 
-/// Minimum time between two padded probes from a worker to one peer.
-const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// Minimum time between two padded probes from a worker to one peer. With the timeout of a probe, it lets a small idle
+/// cluster notice a broken link within 5 s.
+const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The interval grows by this much per peer, which limits a worker's probes and their echoes to 40 kB per second.
 const PROBE_INTERVAL_PER_PEER: Duration = Duration::from_millis(500);

@@ -1,10 +1,14 @@
 //! Readiness and `sloop cluster status` while gossip works but the connections between replicas do not.
 
+use std::time::Duration;
+
 use sloop_harness::addrs::NodeAddrs;
+use sloop_loadgen::now;
 
 use super::netns::Namespaces;
 use super::test_cluster::TestCluster;
 use crate::harness::{TestNode, eventually, strings};
+use crate::timing::Timing;
 
 /// Breaks the TCP connections of n2 in an idle cluster with `set_broken(true)`, and then repairs them. The advice
 /// must mention `cause`.
@@ -66,6 +70,39 @@ fn cut_link_is_reported_without_affecting_readiness() {
     eventually("all nodes are still ready", || cluster.nodes().all(TestNode::is_ready));
     cluster.heal(0, 1);
     eventually("the reports are gone", || !cluster.status_text(2).contains(" cannot reach "));
+}
+
+#[test]
+#[ignore = "slow"]
+fn node_that_fails_reads_which_others_serve_is_not_ready() {
+    cut_five_nodes(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn readiness_follows_a_cut_within_five_seconds() {
+    cut_five_nodes(Timing::Checked);
+}
+
+fn cut_five_nodes(timing: Timing) {
+    let cluster = TestCluster::with_proxies(5, &[]);
+    let ready = || (0..5).filter(|index| cluster.node(*index).is_ready()).collect::<Vec<_>>();
+    for (side, other_side) in [(&[0][..], &[3, 4][..]), (&[0, 1], &[2, 3, 4])] {
+        eventually("all nodes are ready", || ready().len() == 5);
+        let links = || side.iter().flat_map(|a| other_side.iter().map(move |b| (*a, *b)));
+        for (a, b) in links() {
+            cluster.cut(a, b);
+        }
+        let cut_at = now();
+        let others: Vec<usize> = (side.len()..5).collect();
+        eventually("only the other nodes are ready", || ready() == others);
+        println!("{side:?} not ready after {:.1?}", cut_at.elapsed());
+        timing.assert_below("becoming unready", cut_at.elapsed(), Duration::from_secs(5));
+        assert_eq!(cluster.node(0).get("/health/ready").json()["problems"][0]["name"], "no_quorum");
+        for (a, b) in links() {
+            cluster.heal(a, b);
+        }
+    }
 }
 
 #[test]

@@ -564,6 +564,7 @@ impl ActiveKey {
             cx.state.hedge_budget.on_success();
             (round.phase, round.prepared) = (Phase::Ready, Some(quorum));
         } else if !tracker.may_reach_quorum(cx.state) {
+            tracker.record_missing_votes(cx.state);
             cx.state.end_ballot(self.partition);
             self.fail(cx, None);
         }

@@ -90,6 +90,15 @@ impl QuorumTracker {
         is_counted(state.view.me) && state.is_majority_where(self.partition, is_counted)
     }
 
+    /// Records whose votes a round has failed for, in case one of them is withholding its vote until it has its hints.
+    pub(super) fn record_missing_votes(&self, state: &mut ShardState) {
+        for node in state.acceptors_of(self.partition) {
+            if !self.voted.contains(&node) && !self.awaited.contains(&node) {
+                state.needed_voters.extend(state.peer_core((self.partition, node)));
+            }
+        }
+    }
+
     /// Returns the time until the first call of [`QuorumTracker::on_timer`].
     pub(super) fn timer_delay(&self, state: &ShardState) -> Duration {
         let network_time = self.awaited.iter().map(|node| state.network_time(*node)).max().unwrap_or_default();

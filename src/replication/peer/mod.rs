@@ -524,7 +524,7 @@ pub enum Rejection {
     /// The request is from an outdated GC round, and may carry stale versions. Holds the peer's round number.
     StaleRound(u32),
     /// The peer cannot serve reads of the partition, because it has not received the data, or has lost it. In
-    /// response to [`PeerRequest::CountHints`], it means that the peer cannot vote.
+    /// response to [`PeerRequest::CountHints`], it means that quorums need the sender's vote.
     NoData,
     /// The peer has dropped corrupt keys of the partition, and is not a complete source until it has restored them.
     Restoring,

@@ -471,8 +471,8 @@ impl Shard {
                 }
                 state.respond(reply_to.requester, PeerResponse::Ack);
             }
-            PeerRequest::CountHints { target, .. } => {
-                state.respond(reply_to.requester, state.count_hints(target));
+            PeerRequest::CountHints { partition, target } => {
+                state.respond(reply_to.requester, state.count_hints(partition, target));
             }
             PeerRequest::Ping(_) => state.respond(reply_to.requester, PeerResponse::Ack),
             PeerRequest::Fetch(fetch) => replica::on_fetch(state, store, reply_to, fetch),

@@ -86,13 +86,14 @@ impl HintWait {
 }
 
 impl ShardState {
-    /// Tells a restarted node how many hints this shard has left for it. If this shard cannot vote, it ends that node's
-    /// wait instead, because quorums may then need its vote.
-    pub(crate) fn count_hints(&self, target: NodeId) -> PeerResponse {
+    /// Tells a restarted node how many hints this shard has left for it. It ends that node's wait instead if quorums
+    /// need its vote: one of this shard's rounds has failed without it, or this shard cannot vote itself.
+    pub(crate) fn count_hints(&self, partition: Partition, target: NodeId) -> PeerResponse {
+        let is_needed = self.peer_core((partition, target)).is_some_and(|peer| self.needed_voters.contains(&peer));
         let mut shared = self.partitions().filter(|partition| {
             [self.view.me, target].into_iter().all(|node| self.view.layout.is_replica(node, *partition))
         });
-        if self.is_wal_hung() || !shared.all(|partition| self.may_vote(partition)) {
+        if is_needed || self.is_wal_hung() || !shared.all(|partition| self.may_vote(partition)) {
             return PeerResponse::Rejected(Rejection::NoData);
         }
         PeerResponse::Backlog(self.hints.backlog(target) as u64)

@@ -18,7 +18,7 @@ pub(crate) mod continuations;
 pub(crate) mod request_table;
 pub(crate) mod fences;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sloop_hedging::budget::HedgeBudget;
@@ -96,6 +96,8 @@ pub(crate) struct ShardState {
     pub(crate) watches: Watches,
     pub(crate) hints: HintTable,
     pub(crate) hint_wait: HintWait,
+    /// The peer cores for lack of whose vote a round has failed since they last connected.
+    pub(crate) needed_voters: BTreeSet<PeerCore>,
     pub(crate) peers: PeerTracker,
     pub(crate) sync_proofs: SyncProofs,
     pub(crate) recent_changes: RecentChanges,
@@ -171,6 +173,7 @@ impl ShardState {
             watches: Watches::default(),
             hints,
             hint_wait: if config.is_first_boot { HintWait::Over } else { HintWait::AwaitingView },
+            needed_voters: BTreeSet::new(),
             peers: PeerTracker::default(),
             sync_proofs: SyncProofs::default(),
             recent_changes: RecentChanges::default(),

@@ -220,6 +220,7 @@ impl ShardState {
     /// Records a new connection to a node. That does not make up for responses that it still owes.
     pub(crate) fn on_connected(&mut self, node: NodeId) {
         self.peers.on_connected(node);
+        self.needed_voters.retain(|(other, _)| *other != node);
         self.ping_if_down(node);
         for id in self.rpcs.pending.keys_where(|rpc| rpc.to == node && rpc.is_prompt) {
             if let Some(rpc) = self.rpcs.pending.get(&id) {

@@ -93,6 +93,18 @@ fn recovery_does_not_wait_for_hints_once_a_replica_cannot_vote() {
     assert_eq!(recovering(&script), 0);
 }
 
+/// The restarted node reaches both other replicas, so only they can tell that they need it.
+#[test]
+fn recovery_does_not_wait_for_hints_once_a_round_lacks_its_vote() {
+    let mut script = cluster("linearizable partitions=4 rate=40960");
+    perform(&mut script, "wait 5s / kill replica3 / wait 5s");
+    write(&mut script, "=", 0..4 * MISSED);
+    perform(&mut script, "start replica3 / wait 1s / cut replica1 from replica2");
+    assert!(recovering(&script) > 0);
+    let result = script.perform(&["put", "=k", "1", "at", "replica1", "ms=2000"]).result;
+    assert!(result.starts_with("written"), "{result}");
+}
+
 /// No hint covers a vote that the node has given and then forgotten, and only one of its two sources has the register.
 #[test]
 fn old_image_recovers_its_accepts_after_waiting_for_hints() {

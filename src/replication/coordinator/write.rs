@@ -11,7 +11,7 @@ use sloop_wire::message::{
     ContextError, Delete, Expiry, Put, QuorumReport, Request, RequestOptions, ServerError, WriteMode, WriteResult,
 };
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Dot, DotList, Key, OperationId, Value};
+use sloop_wire::types::{Dot, DotList, Key, OperationId, Value, WallTime};
 
 use super::context::{Progress, RequestContext};
 use super::local_write::{LocalWrite, WriteSpec};
@@ -202,9 +202,11 @@ impl PendingWrite {
         let dot = state.actor.next_dot(before);
         let written_at = timestamp(first_sent, state);
         // Validated only here, because a retry of a successful write may arrive after its value has expired.
-        state.view.clock.check_expiry(options.expiry, state.now)?;
         let expires_at = match options.expiry {
-            Some(ttl @ Expiry::After(_)) => Some(ttl.resolve(written_at)?),
+            Some(ttl @ Expiry::After(ttl_ms)) => {
+                let extension_ms = state.view.clock.ttl_extension_ms(ttl_ms, state.now)?;
+                Some(WallTime(ttl.resolve(written_at)?.0.saturating_add(extension_ms)))
+            }
             Some(time) => Some(time.resolve(state.cluster_time())?),
             None => None,
         };

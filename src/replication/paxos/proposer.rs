@@ -384,7 +384,8 @@ impl ActiveKey {
             // Only waiters are left, and the expiry of the value frees the key.
             self.wake_at = Instant::default();
             if let Some(expires_at) = self.expires_at {
-                self.set_timer(cx, Duration::from_millis(expires_at.0.saturating_sub(cx.state.cluster_time().0)));
+                let (now, _) = cx.state.view.clock.lease_time_at(cx.state.now);
+                self.set_timer(cx, Duration::from_millis(expires_at.0.saturating_sub(now.0)));
             }
             return;
         }
@@ -449,7 +450,7 @@ impl ActiveKey {
             self.prepare(cx, ballot, &newest);
             return newest;
         }
-        let (now, uncertainty) = (cx.state.cluster_time(), cx.state.view.clock.uncertainty_at(cx.state.now));
+        let (now, uncertainty) = cx.state.view.clock.lease_time_at(cx.state.now);
         let expires_at = base.as_ref().and_then(|base| base.with_values().next()?.0.expires_at());
         if expires_at.is_some_and(|expires_at| uncertainty.is_end_uncertain(expires_at, now)) {
             self.fail(cx, Some(&ServerError::ClocksDisagree));

@@ -543,7 +543,7 @@ fn admit(
         return Err(None);
     }
     // Nor should a ballot begin only to refuse a TTL that another replica can grant.
-    let (now, uncertainty) = (state.cluster_time(), state.view.clock.uncertainty_at(state.now));
+    let (now, uncertainty) = state.view.clock.lease_time_at(state.now);
     let mut expiries = request.parts().iter().filter_map(|part| part.options().expiry?.resolve(now).ok());
     if expiries.any(|expires_at| uncertainty.lease_end(expires_at, now).is_none()) {
         return Err(Some(ServerError::ClocksDisagree));

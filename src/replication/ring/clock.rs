@@ -1,12 +1,19 @@
 //! The cluster time as a shard sees it, and the rule by which it grants and ends leases.
 
-use sloop_wire::message::{Expiry, ServerError};
+use sloop_wire::message::ServerError;
 use sloop_wire::types::{Instant, Now, WallTime};
 
 use crate::pause::suspended_ms;
 
-/// A TTL is rejected unless it is at least this many times as long as the uncertainty about the time.
-const MIN_TTL_PER_UNCERTAINTY: u64 = 20;
+/// The accuracy of expiry that `docs/concepts/guarantees.md` states, in milliseconds. An uncertainty about the time of
+/// up to this much makes values live longer, and never fails a request.
+const EXPIRY_ACCURACY_MS: u64 = 2_000;
+
+/// Returns whether a value may outlive its TTL by `extension_ms`: the accuracy of expiry, plus 5% of the TTL. Without a
+/// limit, a clock that is a year ahead would grant locks for a year.
+fn may_extend(ttl_ms: u64, extension_ms: u64) -> bool {
+    extension_ms <= EXPIRY_ACCURACY_MS + ttl_ms / 20
+}
 
 /// Cluster time, which is the median of the members' wall clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,20 +56,26 @@ impl ClusterClock {
         Uncertainty { behind_ms: self.uncertainty.behind_ms.saturating_add(self.lost_ms(now)), ..self.uncertainty }
     }
 
-    /// Checks that the value of an ordinary key would live about as long as requested, whichever of the known clocks
-    /// is wrong. Such a key stays writable in any partition, so unknown clocks do not count.
+    /// Returns the time by which a proposer starts and ends leases, and how wrong it may be. If the cluster time may be
+    /// slightly ahead, this is the earliest time instead, by which no expiry is in doubt.
+    #[inline]
+    pub(crate) fn lease_time_at(self, now: Now) -> (WallTime, Uncertainty) {
+        let (time, uncertainty @ Uncertainty { ahead_ms, behind_ms }) = (self.time_at(now), self.uncertainty_at(now));
+        if ahead_ms > EXPIRY_ACCURACY_MS {
+            return (time, uncertainty);
+        }
+        let earliest = WallTime(time.0.saturating_sub(ahead_ms));
+        (earliest, Uncertainty { ahead_ms: 0, behind_ms: behind_ms.saturating_add(ahead_ms) })
+    }
+
+    /// Returns how many milliseconds to add to the TTL of an ordinary key, so that its value lives long enough
+    /// whichever known clock is wrong. Such a key stays writable in any partition, so unknown clocks do not count.
     ///
     /// # Errors
-    /// [`ServerError::ClocksDisagree`] if the time is disputed by more than 5% of a TTL.
-    #[inline]
-    pub(crate) fn check_expiry(self, expiry: Option<Expiry>, now: Now) -> Result<(), ServerError> {
-        let Some(Expiry::After(ttl_ms)) = expiry else { return Ok(()) };
-        let dispute_seconds = self.dispute_seconds.max(self.lost_ms(now) / 1_000);
-        if dispute_seconds > ttl_ms / MIN_TTL_PER_UNCERTAINTY / 1_000 {
-            Err(ServerError::ClocksDisagree)
-        } else {
-            Ok(())
-        }
+    /// [`ServerError::ClocksDisagree`] if that is more than 2 s plus 5% of the TTL.
+    pub(crate) fn ttl_extension_ms(self, ttl_ms: u64, now: Now) -> Result<u64, ServerError> {
+        let extension_ms = self.dispute_seconds.max(self.lost_ms(now) / 1_000).saturating_mul(1_000);
+        if may_extend(ttl_ms, extension_ms) { Ok(extension_ms) } else { Err(ServerError::ClocksDisagree) }
     }
 
     /// Returns for how long the monotonic clock may have stood still since this was computed. After a suspend, a shard
@@ -100,13 +113,12 @@ impl Uncertainty {
     }
 
     /// Returns the expiry time to store for a lease that should last until `expires_at` by the cluster time `now`.
-    /// Returns `None` if it might end early, or more than 5% late.
+    /// Returns `None` if it might end early, or more than 2 s plus 5% late.
     pub(crate) fn lease_end(self, expires_at: WallTime, now: WallTime) -> Option<WallTime> {
         if expires_at <= now {
             return (!self.is_end_uncertain(expires_at, now)).then_some(expires_at);
         }
-        let is_accurate =
-            self.ahead_ms.saturating_add(self.behind_ms) <= (expires_at.0 - now.0) / MIN_TTL_PER_UNCERTAINTY;
+        let is_accurate = may_extend(expires_at.0 - now.0, self.ahead_ms.saturating_add(self.behind_ms));
         is_accurate.then(|| WallTime(expires_at.0.saturating_add(self.behind_ms)))
     }
 }
@@ -122,7 +134,8 @@ mod tests {
         let ttl_ms =
             |uncertainty: Uncertainty, ttl_ms| Some(uncertainty.lease_end(NOW.offset_by(ttl_ms), NOW)?.0 - NOW.0);
         let behind = Uncertainty { ahead_ms: 0, behind_ms: 3_000 };
-        assert_eq!([ttl_ms(behind, 59_000), ttl_ms(behind, 60_000)], [None, Some(63_000)]);
+        assert_eq!([ttl_ms(behind, 19_000), ttl_ms(behind, 20_000)], [None, Some(23_000)]);
+        assert_eq!(ttl_ms(Uncertainty { ahead_ms: 0, behind_ms: 2_000 }, 1), Some(2_001));
         assert_eq!([ttl_ms(Uncertainty::default(), 1), ttl_ms(Uncertainty::UNBOUNDED, 900_000)], [Some(1), None]);
     }
 

@@ -165,6 +165,31 @@ fn long_lease_is_extended_by_a_small_uncertainty() {
     );
 }
 
+/// The remembered clock of the node that is down proves less and less, and a restart forgets it.
+#[test]
+fn clocks_within_two_seconds_refuse_no_ttl() {
+    for offset in ["1200ms ahead", "1200ms behind", "1950ms ahead", "1950ms behind"] {
+        for fault in ["wait 300s", "kill replica1 replica2\n> start replica1 replica2"] {
+            check(&format!(
+                "cluster linearizable
+                 > wait 5s
+                 > kill replica3
+                 > clock of replica2 is {offset}
+                 > {fault}
+                 > wait 5s
+                 > put k 1 ttl=1s at replica2 -> written
+                 > put =k 1 ttl=1s at replica2 -> written
+                 > wait 5s
+                 > put =k 2 if-absent ttl=10s at replica1 -> written
+                 > put =k 3 if-absent wait ttl=10s ms=20000 at replica2 async
+                 > wait 8s
+                 > get =k at replica1 by ann -> found 2
+                 > await client -> written"
+            ));
+        }
+    }
+}
+
 #[test]
 fn waiter_learns_of_a_lease_from_the_future() {
     let set_clocks = |time: &str| -> String {

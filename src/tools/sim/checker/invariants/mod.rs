@@ -22,6 +22,7 @@ mod placement;
 mod transfer;
 mod bounds;
 mod chosen;
+mod forks;
 mod promise;
 mod round_trips;
 #[cfg(test)]
@@ -103,6 +104,7 @@ pub(super) fn all() -> Invariants {
         ("transfer", All, Box::new(transfer::Transfers::default())),
         ("bounds", All, Box::new(bounds::Bounds::default())),
         ("chosen", Linearizable, Box::new(chosen::observe)),
+        ("forks", Linearizable, Box::new(forks::observe)),
         ("promise", Linearizable, Box::new(promise::Promises::default())),
         ("round_trips", Linearizable, Box::new(round_trips::RoundTrips::default())),
     ]

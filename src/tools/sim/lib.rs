@@ -21,6 +21,7 @@
 //!   faults         fault injection
 //!   world          the event loop
 //!   liveness       the phase in which requests must succeed
+//!   outages        the phase in which they must keep succeeding while the faults move
 //!   run            the phases of a run, and sweeps (runs of many seeds)
 //!   scripts        short scripted tests
 //! ```
@@ -47,6 +48,7 @@ mod operator;
 mod faults;
 mod world;
 mod liveness;
+mod outages;
 pub mod run;
 #[cfg(test)]
 mod scripts;

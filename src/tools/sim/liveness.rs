@@ -32,8 +32,7 @@ pub(super) fn serve_from_core(world: &mut World) {
     let mut core = world.faults().make_permanent();
     world.run(WAL_FAILURE_TIME);
     world.faults().heal(&core);
-    // The model knows only when faults start and end, and must not take the cluster for healthy.
-    world.cluster.env.checker.model.record_global_fault(world.cluster.env.now + Duration::from_secs(3_600));
+    world.cluster.record_permanent_faults();
     world.run(world.cluster.env.config.quiet_period());
     core.retain(|index| world.cluster.nodes[*index].is_healthy());
     require_success(world, &core, RequestOptions::default().timeout());
@@ -62,7 +61,7 @@ pub(super) fn require_success(world: &mut World, core: &[NodeIndex], timeout: Du
 }
 
 /// Returns a request that a node has no reason to reject.
-fn random_request(world: &mut World, client: usize, timeout: Duration) -> Request {
+pub(super) fn random_request(world: &mut World, client: usize, timeout: Duration) -> Request {
     let env = &mut world.cluster.env;
     let (key, value) = world.clients.random_entry(env);
     let mut options = RequestOptions { timeout_ms: timeout.as_millis() as u32, ..RequestOptions::default() };
@@ -90,7 +89,7 @@ fn random_request(world: &mut World, client: usize, timeout: Duration) -> Reques
 }
 
 /// Whether the core has the nodes that docs/concepts/guarantees.md asks for, in each layout of a change.
-fn can_serve(cluster: &Cluster, core: &[NodeIndex], node: NodeIndex, request: &Request) -> bool {
+pub(super) fn can_serve(cluster: &Cluster, core: &[NodeIndex], node: NodeIndex, request: &Request) -> bool {
     let Some(view) = cluster.nodes[node].view() else { return false };
     // A node that has left the cluster is about to stop.
     view.write_layouts().all(|layout| layout.contains(view.me) && has_quorum(cluster, core, view, layout, request))

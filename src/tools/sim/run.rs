@@ -19,11 +19,11 @@ use crate::checker::{QuiescentState, Violation};
 use crate::cluster::{Env, PauseScope, SimNode};
 use crate::coverage::{Coverage, CoveragePoint};
 use crate::event::NodeIndex;
-use crate::liveness;
 use crate::rng::SimRng;
 use crate::run_config::{RunConfig, Scenario};
 use crate::trace::Trace;
 use crate::world::World;
+use crate::{liveness, outages};
 
 /// Time limit for forming a cluster.
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -219,6 +219,10 @@ pub(super) fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
     if world.cluster.env.config.fault_interval.is_zero() {
         // Several invariants apply only to a cluster that has been healthy for a while.
         world.run(QUIET_PERIOD);
+    }
+    if world.cluster.env.config.outages > 0 {
+        outages::serve_through_outages(world);
+        return quiesce(world);
     }
     let has_process_faults = world.cluster.env.config.fault_mix.processes > 0;
     let has_single_node_phases = world.cluster.env.config.has_single_node_phases;

@@ -47,16 +47,33 @@ pub enum Scenario {
     Large,
     /// Only linearizable keys, in short runs that are dense in all kinds of faults.
     Linearizable,
+    /// Crashes, pauses and partial partitions that keep moving, and often leave a bare quorum.
+    Outages,
 }
 
 impl Scenario {
     /// All scenarios, in the order of the documentation.
     pub const ALL: &[Scenario] = {
         use Scenario::{
-            Calm, Changes, Default, Deletes, Disks, Five, Large, Linearizable, Network, Processes, Regions, Small,
-            Twelve,
+            Calm, Changes, Default, Deletes, Disks, Five, Large, Linearizable, Network, Outages, Processes, Regions,
+            Small, Twelve,
         };
-        &[Default, Five, Twelve, Calm, Network, Disks, Processes, Changes, Deletes, Small, Regions, Large, Linearizable]
+        &[
+            Default,
+            Five,
+            Twelve,
+            Calm,
+            Network,
+            Disks,
+            Processes,
+            Changes,
+            Deletes,
+            Small,
+            Regions,
+            Large,
+            Linearizable,
+            Outages,
+        ]
     };
 
     /// Returns the name of the scenario on the command line.
@@ -75,6 +92,7 @@ impl Scenario {
             Scenario::Regions => "regions",
             Scenario::Large => "large",
             Scenario::Linearizable => "linearizable",
+            Scenario::Outages => "outages",
         }
     }
 }
@@ -198,6 +216,10 @@ pub(crate) struct RunConfig {
     pub calls: u64,
     /// Number of rounds of faults. The cluster must become quiescent after each.
     pub rounds: u64,
+    /// How often the faults move in a run that has [outages](crate::outages) in place of rounds.
+    pub outages: u64,
+    /// Whether the first of them leaves a replica with hundreds of hints to catch up on.
+    pub has_backlog: bool,
     /// Deletes per thousand writes.
     pub deletes: u64,
     /// Puts with a TTL, per thousand puts.
@@ -271,6 +293,8 @@ impl RunConfig {
             keys: rng.pick(&[2, 4, 12, 60]),
             calls: rng.between(300, 1_500),
             rounds: rng.between(1, 2),
+            outages: 0,
+            has_backlog: false,
             deletes: rng.pick(&[50, 150, 400]),
             expiring: rng.pick(&[0, 100, 300]),
             ttls_ms: [1_000, 3_000, 8_000, 1_800_000],
@@ -300,6 +324,7 @@ impl RunConfig {
         let none = FaultMix::default();
         let all = self.fault_mix;
         match scenario {
+            Scenario::Default if rng.per_mille(100) => self.focus_on_outages(rng),
             Scenario::Default => {
                 self.draw_faults(rng);
                 self.maybe_hasten_collection(rng);
@@ -344,6 +369,7 @@ impl RunConfig {
             Scenario::Regions => self.spread_over_regions(rng),
             Scenario::Large => self.enlarge(rng),
             Scenario::Linearizable => self.focus_on_linearizable_keys(rng),
+            Scenario::Outages => self.focus_on_outages(rng),
         }
     }
 
@@ -454,6 +480,23 @@ impl RunConfig {
         self.fault_mix = FaultMix { processes: 8, network: 8, disks: 2, losses, rollbacks, clocks, members };
         self.has_lister &= rollbacks == 0;
         self.loses_data_in_changes = members > 0 && rng.per_mille(800);
+    }
+
+    /// Replaces the rounds of faults with outages. Background work is so slow that hints can outlast one.
+    fn focus_on_outages(&mut self, rng: &mut SimRng) {
+        let (nodes, n) = rng.pick(&[(3, 3), (3, 3), (5, 3), (5, 5), (6, 3), (7, 3), (7, 5)]);
+        self.nodes = nodes;
+        self.replication = ReplicationConfig::majority(n);
+        // So many keys make each second of virtual time expensive.
+        self.has_backlog = nodes == usize::from(n) && rng.per_mille(400);
+        self.outages = if self.has_backlog { 2 } else { 6 };
+        self.partitions = 8;
+        self.cores = self.cores.min(2);
+        self.clients = 4;
+        self.keys = 60;
+        self.linearizable = 500;
+        self.background_rate = 40 * 1_024;
+        self.fault_mix = FaultMix { clocks: self.fault_mix.clocks, ..FaultMix::default() };
     }
 
     /// Returns the longest round trip between two regions, or zero on one site.

@@ -232,6 +232,12 @@ impl Cluster {
         self.env.checker.model.record_fault(now, index);
     }
 
+    /// Records that the current faults last. The model knows only when faults start and end, and would otherwise soon
+    /// take the cluster for healthy.
+    pub(super) fn record_permanent_faults(&mut self) {
+        self.env.checker.model.record_global_fault(self.env.now + Duration::from_secs(3_600));
+    }
+
     pub(super) fn end_fault_after(&mut self, min_ms: u64, max_ms: u64, end: FaultEnd) {
         let (min, max) = (Duration::from_millis(min_ms), Duration::from_millis(max_ms));
         let wait = self.env.rng.duration(min, max.min(2 * min + self.env.config.max_fault_time));

@@ -21,13 +21,18 @@ impl Faults<'_> {
         core.retain(|index| !self.operator.must_stay_down(*index));
         env.log(|_| format!("-- faults become permanent outside {core:?}"));
         self.end_fault(FaultEnd::HealNetwork);
-        self.heal(&core);
+        self.move_outside(&core);
+        core
+    }
+
+    /// Heals the nodes of `core`, and gives most other nodes that are running a new fault.
+    pub(crate) fn move_outside(&mut self, core: &[NodeIndex]) {
+        self.heal(core);
         for index in self.cluster.env.running() {
             if !core.contains(&index) && self.cluster.nodes[index].paused.is_none() {
-                self.inject_permanent_fault(index, &core);
+                self.inject_permanent_fault(index, core);
             }
         }
-        core
     }
 
     /// Ends the faults of these nodes, and of the links between them.
@@ -55,6 +60,12 @@ impl Faults<'_> {
             3 => self.cut(outbound.collect(), index, CoveragePoint::CutOneWay),
             4 => self.cut(inbound.chain(outbound).collect(), index, CoveragePoint::Isolated),
             5 => self.cut(inbound.take(1).chain(outbound.take(1)).collect(), index, CoveragePoint::CutTwoWays),
+            6 => {
+                let mut peers = core.to_vec();
+                peers.retain(|_| self.cluster.env.rng.per_mille(500));
+                let links = peers.into_iter().flat_map(|peer| [(peer, index), (index, peer)]);
+                self.cut(links.collect(), index, CoveragePoint::CutTwoWays);
+            }
             _ => {}
         }
     }

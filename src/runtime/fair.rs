@@ -3,6 +3,7 @@
 //! [`FairShare`] decides how much of a resource a tenant may hold, and [`FairQueue`] decides which tenant goes next.
 //! Workers use them directly. [`Limiter`] wraps a `FairShare` for asynchronous tasks and for use across threads.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
@@ -11,6 +12,9 @@ use tokio::sync::oneshot;
 
 /// A tenant leaves `1 / HEADROOM_DIVISOR` of the available capacity to the others.
 const HEADROOM_DIVISOR: usize = 8;
+
+/// An amount is *much smaller* than another if it is at most `1 / SIZE_RATIO` of it.
+const SIZE_RATIO: usize = 4;
 
 /// A queue that serves tenants in round-robin order, and the items of one tenant in FIFO order.
 #[derive(Debug)]
@@ -70,8 +74,8 @@ impl<T> FairQueue<T> {
         None
     }
 
-    fn contains(&self, tenant: Tenant) -> bool {
-        self.len > 0 && self.lanes.iter().any(|(lane_tenant, items)| *lane_tenant == tenant && !items.is_empty())
+    fn iter(&self) -> impl Iterator<Item = (Tenant, &T)> {
+        self.lanes.iter().flat_map(|(tenant, items)| items.iter().map(|item| (*tenant, item)))
     }
 
     fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
@@ -93,19 +97,31 @@ impl<T> FairQueue<T> {
 /// A tenant that holds nothing may make one reservation of any size as long as some capacity is free, so that no
 /// request is too large to ever run. The part that exceeds its share does not count against other tenants. Total usage
 /// is therefore bounded by the capacity plus two such oversized reservations.
+///
+/// Large reservations do not keep out much smaller ones: each leaves room for one, which may overtake them in the
+/// queue.
 #[derive(Debug)]
 pub struct FairShare<W = ()> {
     capacity: usize,
     /// The usage of each tenant that holds something. There are few of them, so a list is faster than a map.
     usage: Vec<(Tenant, usize)>,
     total: usize,
-    waiters: FairQueue<(usize, W)>,
+    waiters: FairQueue<Waiter<W>>,
+    /// Number of waiters so far.
+    arrivals: u64,
+}
+
+#[derive(Debug)]
+struct Waiter<W> {
+    amount: usize,
+    arrival: u64,
+    waiter: W,
 }
 
 impl<W> FairShare<W> {
     /// Creates a resource with this capacity, all of it free.
     pub fn new(capacity: usize) -> FairShare<W> {
-        FairShare { capacity, usage: Vec::new(), total: 0, waiters: FairQueue::default() }
+        FairShare { capacity, usage: Vec::new(), total: 0, waiters: FairQueue::default(), arrivals: 0 }
     }
 
     /// Changes the capacity for future reservations.
@@ -124,14 +140,29 @@ impl<W> FairShare<W> {
         self.total + amount <= self.capacity / 2 || is_within_share(self.capacity, &self.usage, tenant, amount)
     }
 
-    /// Reserves `amount` if it is within the tenant's share and the tenant has no waiters queued ahead of it.
+    /// Returns whether the tenant can use another `amount`, and leave room for a much smaller one. No amount needs more
+    /// than half of the capacity to be free, so that a large one does not have to wait until nothing else is in use.
+    #[inline]
+    pub fn has_room_for(&self, tenant: Tenant, amount: usize) -> bool {
+        self.admits(tenant, with_headroom(amount).min(self.capacity / 2))
+    }
+
+    /// Reserves `amount` if it is within the tenant's share, and the tenant has no waiters that must go first.
     #[inline]
     pub fn try_reserve(&mut self, tenant: Tenant, amount: usize) -> bool {
-        let is_admitted = self.admits(tenant, amount) && !self.waiters.contains(tenant);
+        let is_admitted = self.admits(tenant, with_headroom(amount))
+            && (self.waiters.is_empty() || self.may_overtake(tenant, amount));
         if is_admitted {
             self.charge(tenant, amount);
         }
         is_admitted
+    }
+
+    /// Returns whether `amount` is much smaller than what the tenant's waiters want. It must also queue if the tenant
+    /// holds little, or a trickle of small reservations would starve a waiter that needs the whole capacity.
+    fn may_overtake(&self, tenant: Tenant, amount: usize) -> bool {
+        let holds_much = self.usage(tenant) >= self.capacity / SIZE_RATIO;
+        self.waiters.iter().all(|(other, ahead)| other != tenant || (holds_much && amount <= ahead.amount / SIZE_RATIO))
     }
 
     /// Records usage that has already happened, even if it exceeds the tenant's share.
@@ -158,22 +189,46 @@ impl<W> FairShare<W> {
 
     /// Queues a waiter for `amount`, after [`FairShare::try_reserve`] has failed.
     pub fn enqueue(&mut self, tenant: Tenant, amount: usize, waiter: W) {
-        self.waiters.push(tenant, (amount, waiter));
+        self.arrivals += 1;
+        self.waiters.push(tenant, Waiter { amount, arrival: self.arrivals, waiter });
     }
 
     /// Dequeues the next waiter whose amount fits into its tenant's share, and reserves that amount. Returns the
     /// tenant, the amount and the waiter.
     pub fn admit_next(&mut self) -> Option<(Tenant, usize, W)> {
-        let fits = |tenant, (amount, _): &(usize, W)| is_within_share(self.capacity, &self.usage, tenant, *amount);
-        let (tenant, (amount, waiter)) = self.waiters.pop_if(fits)?;
+        let fits =
+            |tenant, next: &Waiter<W>| is_within_share(self.capacity, &self.usage, tenant, with_headroom(next.amount));
+        let (tenant, Waiter { amount, waiter, .. }) = self.waiters.pop_if(fits)?;
         self.charge(tenant, amount);
         Some((tenant, amount, waiter))
     }
 
     /// Removes the waiters for which `keep` returns false. This may unblock the waiters behind them.
     pub fn retain_waiters(&mut self, mut keep: impl FnMut(&W) -> bool) {
-        self.waiters.retain(|(_, waiter)| keep(waiter));
+        self.waiters.retain(|queued| keep(&queued.waiter));
     }
+
+    /// Returns the largest amount that a waiter may ask `holder` to give up, or 0. A tenant gets nothing from one that
+    /// holds less.
+    pub fn wanted_from(&self, holder: Tenant) -> usize {
+        let held = self.usage(holder);
+        let entitled = self.waiters.iter().filter(|(tenant, _)| self.usage(*tenant) <= held);
+        entitled.map(|(_, queued)| queued.amount.min(self.capacity)).max().unwrap_or(0)
+    }
+
+    /// Moves each tenant's much smaller waiters to the front, and otherwise puts the newest first. When a slow holder
+    /// is evicted, a queue of equally slow ones has often built up, which a new waiter should not have to sit out.
+    pub fn prefer_newest_waiters(&mut self) {
+        for (_, lane) in &mut self.waiters.lanes {
+            let small = lane.iter().map(|queued| queued.amount).max().unwrap_or(0) / SIZE_RATIO;
+            lane.make_contiguous().sort_unstable_by_key(|queued| (queued.amount > small, Reverse(queued.arrival)));
+        }
+    }
+}
+
+#[inline]
+fn with_headroom(amount: usize) -> usize {
+    amount + amount / SIZE_RATIO
 }
 
 // Kept out of line so that the fast path of `FairShare::admits` can be inlined.
@@ -245,9 +300,15 @@ impl Limiter {
         self.lock().usage(tenant)
     }
 
-    /// Returns whether any tenant is waiting.
-    pub fn has_waiters(&self) -> bool {
-        !self.lock().waiters.is_empty()
+    /// See [`FairShare::wanted_from`].
+    pub fn wanted_from(&self, holder: Tenant) -> usize {
+        self.lock().wanted_from(holder)
+    }
+
+    /// See [`FairShare::prefer_newest_waiters`].
+    pub fn prefer_newest_waiters(&self) {
+        self.lock().prefer_newest_waiters();
+        self.wake_waiters();
     }
 
     fn wake_waiters(&self) {
@@ -355,14 +416,50 @@ mod tests {
     }
 
     #[test]
+    fn large_reservations_leave_room_for_small_ones() {
+        let mut share = FairShare::new(400);
+        assert_eq!([100; 4].map(|amount| share.try_reserve(Tenant::SOLE, amount)), [true, true, true, false]);
+        share.enqueue(Tenant::SOLE, 100, ());
+        assert!(share.try_reserve(Tenant::SOLE, 25) && !share.try_reserve(Tenant::SOLE, 26));
+    }
+
+    #[test]
+    fn small_reservations_do_not_starve_an_oversized_one() {
+        let mut share = FairShare::new(400);
+        assert!(share.try_reserve(A, 10));
+        share.enqueue(A, 500, ());
+        assert!(!share.try_reserve(A, 10));
+    }
+
+    #[test]
+    fn small_and_new_waiters_can_be_preferred() {
+        let mut share = FairShare::new(1_000);
+        for (amount, name) in [(100, "old"), (10, "small"), (100, "new")] {
+            share.enqueue(A, amount, name);
+        }
+        share.prefer_newest_waiters();
+        assert_eq!([(); 3].map(|()| share.admit_next().unwrap().2), ["small", "new", "old"]);
+    }
+
+    #[test]
+    fn waiter_takes_nothing_from_a_smaller_tenant() {
+        let mut share = FairShare::new(100);
+        for (tenant, amount) in [(A, 60), (B, 30), (C, 10)] {
+            share.charge(tenant, amount);
+        }
+        share.enqueue(B, 20, ());
+        assert_eq!([A, B, C].map(|holder| share.wanted_from(holder)), [20, 20, 0]);
+    }
+
+    #[test]
     fn cancelled_waiter_neither_blocks_nor_leaks() {
         let limiter = Limiter::new(100);
         let first = limiter.try_acquire(A, 60).unwrap();
-        let (mut large, mut small) = (Box::pin(limiter.acquire(A, 60)), Box::pin(limiter.acquire(A, 10)));
+        let (mut large, mut small) = (Box::pin(limiter.acquire(A, 60)), Box::pin(limiter.acquire(A, 20)));
         assert!(block_on(poll_once(&mut large)).is_none() && block_on(poll_once(&mut small)).is_none());
 
         drop(large);
-        assert!(!limiter.has_waiters(), "the small one was admitted");
+        assert!(limiter.lock().waiters.is_empty(), "the small one was admitted");
 
         drop((small, first));
         assert_eq!(limiter.lock().total, 0);

@@ -18,13 +18,12 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use sloop_replication::pause::MIN_STALL;
-use sloop_runtime::fair::Limiter;
 use sloop_runtime::net::auth::{Access, NODE, Permission};
 use sloop_runtime::worker::mailbox::HttpClient;
 use sloop_wire::message::{Outcome, Refusal, Request as KeyRequest, ServerError};
 use sloop_wire::types::Key;
 
-use super::budget::{Budget, PermitBody};
+use super::budget::{Budget, PermitBody, Resource};
 use super::client_socket::ClientSocket;
 use super::{ApiError, AppState, PUBLIC_PATHS, Result, conditional};
 use crate::auth_failures;
@@ -76,8 +75,8 @@ impl Requester {
     }
 
     /// Returns the requester's share of a resource.
-    pub(super) fn budget(&self, limiter: &Limiter) -> Budget {
-        Budget::new(limiter, self.access.tenant())
+    pub(super) fn budget<'a>(&'a self, resource: &'a Resource) -> Budget<'a> {
+        Budget::new(resource, self.access.tenant(), &self.socket.output)
     }
 
     /// Writes an admin command, its sender and its outcome to the audit log.
@@ -132,9 +131,9 @@ pub(super) async fn authorize(State(policy): State<Policy>, request: Request, ne
     Ok(next.run(request).await)
 }
 
-/// Holds a permit of `limiter` until the response has been sent.
-pub(super) async fn limit_concurrency(State(limiter): State<Limiter>, request: Request, next: Next) -> Result {
-    let budget = request.extensions().get::<Requester>().ok_or(ServerError::Unauthorized)?.budget(&limiter);
+/// Holds a permit of `resource` until the response has been sent.
+pub(super) async fn limit_concurrency(State(resource): State<Resource>, request: Request, next: Next) -> Result {
+    let budget = request.extensions().get::<Requester>().ok_or(ServerError::Unauthorized)?.budget(&resource);
     let permit = budget.acquire(1).await?;
     Ok(next.run(request).await.map(|body| Body::new(PermitBody::new(body, permit))))
 }

@@ -12,12 +12,18 @@ use tokio::io::ReadBuf;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 
+use super::budget::Progress;
+
 /// Interval between two checks for a hang-up behind unread input.
 const HANG_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The socket of an HTTP connection, shared between the server and the current request.
 #[derive(Clone, Debug)]
-pub(super) struct ClientSocket(Arc<Mutex<Shared>>);
+pub(super) struct ClientSocket {
+    shared: Arc<Mutex<Shared>>,
+    /// The progress of the responses.
+    pub(super) output: Arc<Progress>,
+}
 
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -49,11 +55,12 @@ impl Shared {
 
 impl ClientSocket {
     pub(super) fn new(socket: Socket) -> ClientSocket {
-        ClientSocket(Arc::new(Mutex::new(Shared { socket, client_status: ClientStatus::default(), read_at: None })))
+        let shared = Shared { socket, client_status: ClientStatus::default(), read_at: None };
+        ClientSocket { shared: Arc::new(Mutex::new(shared)), output: Arc::default() }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.0.try_lock().expect("only the task of the connection uses its socket")
+        self.shared.try_lock().expect("only the task of the connection uses its socket")
     }
 
     /// Checks whether a write may still start, like [`ClientStatus::check`].

@@ -22,8 +22,8 @@ pub(super) enum ApiError {
     TooLarge { max: usize },
     #[error("the body was not complete after {seconds} s")]
     BodyTimeout { seconds: u64 },
-    #[error("the body stopped arriving while other requests waited for memory: send it again")]
-    BodyStalled,
+    #[error("the body arrived too slowly while other requests waited for memory: send it again")]
+    BodyTooSlow,
     #[error("the encoding \"{encoding}\" is not supported: send the body without it")]
     UnsupportedEncoding { encoding: String },
     #[error(
@@ -70,7 +70,7 @@ impl ApiError {
             ApiError::CommandRejected(CommandError::Invalid { .. }) => StatusCode::BAD_REQUEST,
             ApiError::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             ApiError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
-            ApiError::BodyTimeout { .. } | ApiError::BodyStalled => StatusCode::REQUEST_TIMEOUT,
+            ApiError::BodyTimeout { .. } | ApiError::BodyTooSlow => StatusCode::REQUEST_TIMEOUT,
             ApiError::UnsupportedEncoding { .. } => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             ApiError::UnsupportedPrecondition { .. } => StatusCode::BAD_REQUEST,
             ApiError::TagMismatch => StatusCode::PRECONDITION_FAILED,

@@ -48,11 +48,11 @@ use base64::Engine as _;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use sloop_replication::ring::View;
-use sloop_runtime::fair::Limiter;
 use sloop_wire::types::WallTime;
 use tokio::sync::{Mutex, Semaphore};
 
 use self::access::Policy;
+use self::budget::Resource;
 pub(crate) use self::capacity::check_joins;
 pub(crate) use self::cluster::cluster_status;
 use self::conditional::Preconditions;
@@ -103,10 +103,10 @@ type Result<T = Response, E = ApiError> = std::result::Result<T, E>;
 /// The state that all handlers share.
 struct AppState {
     node: NodeContext,
-    request_memory: Limiter,
-    response_memory: Limiter,
+    request_memory: Resource,
+    response_memory: Resource,
     /// Metrics are rendered one at a time, which leaves a blocking thread for other work.
-    metrics_renders: Limiter,
+    metrics_renders: Resource,
     /// A Merkle tree can read the whole store, so only one is built at a time.
     merkle_builds: Arc<Semaphore>,
     overview: Mutex<OverviewCache>,
@@ -143,12 +143,12 @@ pub fn unready_router(phase: Phase) -> Router {
 /// Returns the router for a node that is serving.
 pub fn router(node: NodeContext) -> Router {
     let max_bytes = usize::try_from(node.memory).unwrap_or(usize::MAX) / MEMORY_DIVISOR;
-    let cluster_requests = Limiter::new(MAX_ADMIN_REQUESTS);
+    let cluster_requests = Resource::new(MAX_ADMIN_REQUESTS);
     let state = Arc::new(AppState {
         node,
-        request_memory: Limiter::new(MAX_REQUEST_MEMORY.min(max_bytes)),
-        response_memory: Limiter::new(MAX_RESPONSE_MEMORY.min(max_bytes)),
-        metrics_renders: Limiter::new(1),
+        request_memory: Resource::new(MAX_REQUEST_MEMORY.min(max_bytes)),
+        response_memory: Resource::new(MAX_RESPONSE_MEMORY.min(max_bytes)),
+        metrics_renders: Resource::new(1),
         merkle_builds: Arc::new(Semaphore::new(1)),
         overview: Mutex::default(),
         experiments: Experiments::new(),

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -22,7 +23,7 @@ use sloop_wire::quorum;
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
 use tokio::time::timeout;
 
-use super::budget::Budget;
+use super::budget::{Budget, Progress};
 use super::{ApiError, BASE64, CONTEXT, EXPIRES_AT, JSON, Result, conditional};
 
 /// The content type that curl and Python's urllib send by default.
@@ -56,9 +57,6 @@ const MAX_BODY_BYTES: usize = MAX_VALUE_BYTES.div_ceil(3) * 4 + 256 * 1_024;
 
 /// Timeout for reading a body. It allows for 10 MiB at 3 Mbit/s.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A request body that stalls for this long is abandoned if other requests are waiting for its memory.
-const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Bodies up to this size reserve no memory, because the connection limit already bounds their total.
 const MAX_UNRESERVED_BODY_BYTES: usize = 16 * 1_024;
@@ -280,7 +278,7 @@ fn either_of(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool>
 
 /// Reads a complete body. Once it exceeds `MAX_UNRESERVED_BODY_BYTES`, memory for its maximum size is reserved all at
 /// once. Reserving incrementally could deadlock, with two bodies each holding half of the budget.
-pub(super) async fn body(headers: &HeaderMap, body: Body, budget: &Budget) -> Result<(Bytes, Option<Permit>)> {
+pub(super) async fn body(headers: &HeaderMap, body: Body, budget: &Budget<'_>) -> Result<(Bytes, Option<Permit>)> {
     check_encoding(headers)?;
     let content_length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
     let max_bytes = content_length.unwrap_or(MAX_BODY_BYTES);
@@ -291,18 +289,19 @@ pub(super) async fn body(headers: &HeaderMap, body: Body, budget: &Budget) -> Re
     timeout(BODY_TIMEOUT, collect(body, max_bytes, budget)).await.unwrap_or(Err(timed_out))
 }
 
-async fn collect(mut body: Body, max_bytes: usize, budget: &Budget) -> Result<(Bytes, Option<Permit>)> {
+async fn collect(mut body: Body, max_bytes: usize, budget: &Budget<'_>) -> Result<(Bytes, Option<Permit>)> {
     let mut buffer = BytesMut::new();
     let mut permit = None;
+    let progress = Arc::new(Progress::default());
+    let mut _evictable = None;
     loop {
-        let frame = match timeout(BODY_IDLE_TIMEOUT, body.frame()).await {
-            Ok(Some(frame)) => {
-                frame.map_err(|error| ApiError::malformed(format!("the body is incomplete: {error}")))?
-            }
-            Ok(None) => return Ok((buffer.freeze(), permit)),
-            Err(_idle) if permit.is_some() && budget.has_waiters() => return Err(ApiError::BodyStalled),
-            Err(_idle) => continue,
+        let frame = tokio::select! {
+            biased;
+            () = progress.evicted(), if permit.is_some() => return Err(ApiError::BodyTooSlow),
+            frame = body.frame() => frame,
         };
+        let Some(frame) = frame else { return Ok((buffer.freeze(), permit)) };
+        let frame = frame.map_err(|error| ApiError::malformed(format!("the body is incomplete: {error}")))?;
         // Ignore trailers.
         let Ok(chunk) = frame.into_data() else { continue };
         if buffer.len() + chunk.len() > MAX_BODY_BYTES {
@@ -310,12 +309,14 @@ async fn collect(mut body: Body, max_bytes: usize, budget: &Budget) -> Result<(B
         }
         if permit.is_none() && buffer.len() + chunk.len() > MAX_UNRESERVED_BODY_BYTES {
             permit = Some(budget.acquire(max_bytes).await?);
+            _evictable = Some(budget.start_transfer(max_bytes, &progress));
             if max_bytes < MAX_BODY_BYTES {
                 // Growing by doubling would take more than was reserved.
                 buffer.reserve(max_bytes.saturating_sub(buffer.len()));
             }
         }
         buffer.extend_from_slice(&chunk);
+        progress.add(chunk.len());
     }
 }
 

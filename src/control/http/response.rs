@@ -12,14 +12,13 @@ use base64::Engine as _;
 use serde::{Serialize, Serializer};
 use serde_json::ser::Formatter;
 use sloop_replication::causality::Context;
-use sloop_runtime::fair::Permit;
 use sloop_wire::message;
 use sloop_wire::message::{
     EditResult, QuorumReport, ReadResult, ServerError, Sibling, VersionList, WriteResult, context_revision,
 };
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
-use super::budget::PermitBody;
+use super::budget::{PermitBody, Reservation};
 use super::conditional::{Representation, entity_tag, revision_tag};
 use super::{BASE64, CONTEXT, EXPIRES_AT, JSON, RAW, Result, context_header};
 use crate::node::NodeContext;
@@ -240,7 +239,7 @@ pub(super) fn get_size(result: &ReadResult, representation: Representation) -> u
 }
 
 /// Builds the JSON response to a GET, with the latest value and all siblings.
-pub(super) async fn get_json(node: &NodeContext, result: ReadResult, permit: Option<Permit>) -> Result {
+pub(super) async fn get_json(node: &NodeContext, result: ReadResult, permit: Option<Reservation>) -> Result {
     let Some(i) = latest(&result.siblings) else { return not_found(&result) };
     let bytes = get_size(&result, Representation::Json);
     let vector_clock = vector_clock(node, &result.context)?;
@@ -266,7 +265,7 @@ pub(super) async fn get_json(node: &NodeContext, result: ReadResult, permit: Opt
 }
 
 /// Builds the raw response to a GET, with the latest value only.
-pub(super) fn get_raw(result: &ReadResult, permit: Option<Permit>) -> Result {
+pub(super) fn get_raw(result: &ReadResult, permit: Option<Reservation>) -> Result {
     let Some(i) = latest(&result.siblings) else { return not_found(result) };
     let value = &result.siblings[i].value;
     let mut response = typed_response(Body::new(PermitBody::new(value.bytes().clone(), permit)), RAW);
@@ -332,7 +331,7 @@ pub(super) async fn siblings(
     versions: VersionList,
     value_bytes: Option<usize>,
     now: WallTime,
-    permit: Option<Permit>,
+    permit: Option<Reservation>,
 ) -> Result {
     Ok(large_json(siblings_size(&versions), permit, move || self::encode_siblings(&key, &versions, value_bytes, now))
         .await)
@@ -356,7 +355,7 @@ pub(super) fn encode_siblings(key: &Key, versions: &VersionList, value_bytes: Op
 /// Builds a JSON response of about `bytes` bytes, which holds `permit` until it has been sent.
 pub(super) async fn large_json(
     bytes: usize,
-    permit: Option<Permit>,
+    permit: Option<Reservation>,
     encode: impl FnOnce() -> Vec<u8> + Send + 'static,
 ) -> Response {
     typed_response(Body::new(PermitBody::new(offload_if_large(bytes, encode).await, permit)), JSON)

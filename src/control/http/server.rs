@@ -129,7 +129,7 @@ impl Server {
         let socket = timeout(self.idle_timeout, self.open(socket, &connection)).await??;
         connection.ticket.set_stage(Stage::Buffered);
         // Boxed, so that connections that never send a request take less memory.
-        Ok(Box::pin(self.serve_connection(socket, peer, Arc::new(connection))).await?)
+        Box::pin(self.serve_connection(socket, peer, Arc::new(connection))).await
     }
 
     /// Serves requests until the connection closes.
@@ -138,9 +138,10 @@ impl Server {
         socket: Socket,
         peer: SocketAddr,
         connection: Arc<Connection>,
-    ) -> hyper::Result<()> {
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
         let large_heads = self.large_heads.clone();
         let client = ClientSocket::new(socket);
+        let output = Arc::clone(&client.output);
         let socket = LimitedSocket {
             socket: client.clone(),
             connection: Arc::clone(&connection),
@@ -176,7 +177,11 @@ impl Server {
         server.timer(TokioTimer::new()).header_read_timeout(self.idle_timeout).half_close(true);
         // Without vectored writes, hyper copies each response into a buffer that it keeps.
         server.max_buf_size(MAX_BUFFER_BYTES).writev(true);
-        server.serve_connection(TokioIo::new(socket), service).await
+        tokio::select! {
+            biased;
+            result = server.serve_connection(TokioIo::new(socket), service) => Ok(result?),
+            () = output.evicted() => Err("the client reads slowly, and other requests need its memory".into()),
+        }
     }
 
     /// Waits for the first request, after a TLS handshake if the client starts one and this node has a certificate.
@@ -341,6 +346,9 @@ impl AsyncWrite for LimitedSocket {
         };
         client.client_status.on_output();
         drop(client);
+        if let Poll::Ready(Ok(bytes)) = outcome {
+            self.socket.output.add(bytes);
+        }
         self.limit(cx, outcome)
     }
 

@@ -120,8 +120,9 @@ impl Worker {
     pub(super) fn try_charge(&mut self, id: RequestId, tenant: Tenant, request: &Request) -> bool {
         self.record_tenant(tenant);
         let bytes = request_charge(request);
-        let is_admitted = self.admission.bytes.try_reserve(tenant, bytes);
+        let is_admitted = self.admission.bytes.admits(tenant, bytes);
         if is_admitted {
+            self.admission.bytes.charge(tenant, bytes);
             *self.requests.charge_mut(id) = Some(Charge { tenant, bytes, is_reading_page: false });
         }
         is_admitted

@@ -119,7 +119,8 @@ pub struct Worker {
     checkpoints: Vec<(Lsn, oneshot::Sender<Result<(), ServerError>>)>,
     /// Connections with responses to send at the end of this iteration.
     dirty_connections: Vec<Rc<Connection>>,
-    /// Bytes of responses that have not been sent yet.
+    /// Bytes of responses that have not been sent yet. Its waiters are the responses that have been shed since the last
+    /// check for slow transfers.
     response_memory: FairShare,
     resident_memory: ResidentMemory,
     hot_keys: HotKeys,

@@ -265,7 +265,7 @@ impl Worker {
 
     #[inline(always)]
     fn send_to_redis(&mut self, connection: &Rc<Connection>, position: u64, outcome: Outcome) {
-        let must_shed = self.must_shed(connection, || batch::value_bytes(&outcome) + batch::key_bytes(&outcome));
+        let must_shed = self.must_shed(connection, batch::value_bytes(&outcome) + batch::key_bytes(&outcome));
         let bytes = connection.respond_to_redis(self.redis_context(), position, outcome, must_shed);
         self.on_buffered(connection, bytes);
     }
@@ -287,20 +287,24 @@ impl Worker {
 
     /// Returns whether there is no memory for the values of a response, which counts as a refusal.
     #[inline]
-    fn must_shed(&self, connection: &Connection, value_bytes: impl FnOnce() -> usize) -> bool {
-        if !self.is_response_memory_full(connection.account) {
-            return false;
-        }
-        let max_bytes = if connection.has_response_backlog() { 0 } else { SMALL_RESPONSE_BYTES };
-        let must_shed = value_bytes() > max_bytes;
+    fn must_shed(&mut self, connection: &Connection, value_bytes: usize) -> bool {
+        let must_shed = if value_bytes > SMALL_RESPONSE_BYTES {
+            !self.response_memory.has_room_for(connection.account, value_bytes)
+        } else {
+            value_bytes > 0 && self.is_response_memory_full(connection.account) && connection.has_response_backlog()
+        };
         if must_shed {
             self.parts.metrics.record_refusal(Refusal::ResponseMemory);
+            // Slow clients make room for the retry, unless this client is behind itself.
+            if !connection.has_unsent_responses() {
+                self.response_memory.enqueue(connection.account, value_bytes, ());
+            }
         }
         must_shed
     }
 
     fn send(&mut self, connection: &Rc<Connection>, tag: RequestTag, response: &ClientResponse) {
-        let bytes = if self.must_shed(connection, || value_bytes(response)) {
+        let bytes = if self.must_shed(connection, value_bytes(response)) {
             connection.respond_to_client(tag, &without_values(response))
         } else {
             connection.respond_to_client(tag, response)

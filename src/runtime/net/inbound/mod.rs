@@ -31,6 +31,7 @@ use super::client_status::{ClientStatus, input_age, unread_bytes};
 use super::slots::Slot;
 use crate::net::ready_queue::ReadyQueue;
 use crate::net::stream::{ReadError, Stream};
+use crate::slow_transfers::Transfer;
 
 /// Timeout for a client to send the rest of a frame or `MIN_UPLOAD_BYTES` of it, and for it to make progress reading
 /// its responses.
@@ -117,6 +118,9 @@ pub struct Connection {
     finished_reservations: Cell<usize>,
     /// Bytes read since the connection was last scheduled.
     read_bytes: Cell<usize>,
+    /// Bytes read and written since the connection was opened.
+    total_read_bytes: Cell<usize>,
+    total_sent_bytes: Cell<usize>,
     /// Bytes charged for input that has no memory reservation: buffered bytes and deferred requests.
     input_charge: Cell<usize>,
     /// Requests that have been read, but are waiting until there is memory for their responses.
@@ -182,6 +186,8 @@ impl Connection {
             kept_reservations: Cell::new(0),
             finished_reservations: Cell::new(0),
             read_bytes: Cell::new(0),
+            total_read_bytes: Cell::new(0),
+            total_sent_bytes: Cell::new(0),
             input_charge: Cell::new(0),
             deferred_requests: RefCell::default(),
             in_flight: Cell::new(0),
@@ -293,6 +299,7 @@ impl Connection {
         })?;
         self.client_status.borrow_mut().on_input(bytes);
         self.read_bytes.set(self.read_bytes.get() + bytes);
+        self.total_read_bytes.update(|total| total.wrapping_add(bytes));
         Ok(bytes)
     }
 
@@ -499,6 +506,7 @@ impl Connection {
         if unsent < before || self.unsent_since.get().is_none() {
             self.unsent_since.set((unsent != 0).then_some(now));
         }
+        self.total_sent_bytes.update(|total| total.wrapping_add(before - unsent));
         self.resume();
         before - unsent
     }
@@ -547,6 +555,29 @@ impl Connection {
         };
         let write_timeout = if overloaded { self.limits.overloaded_write_timeout } else { CLIENT_STALL_TIMEOUT };
         read_timed_out || exceeds(self.unsent_since.get(), write_timeout)
+    }
+
+    /// Returns the large request whose rest the worker is waiting for, if the remote end is a client.
+    pub fn upload(&self) -> Option<Transfer> {
+        (self.has_reservation() && self.partial_frame_since.get().is_some() && self.is_client()).then(|| Transfer {
+            id: self.token,
+            tenant: self.account,
+            held_bytes: self.reserved_bytes(),
+            moved_bytes: self.total_read_bytes.get(),
+            remaining_bytes: self.missing_bytes(),
+        })
+    }
+
+    /// Returns the responses that a client has not read yet, if any.
+    pub fn download(&self) -> Option<Transfer> {
+        let unsent_bytes = self.stream.unsent_bytes();
+        (unsent_bytes > 0 && self.is_client()).then(|| Transfer {
+            id: self.token,
+            tenant: self.account,
+            held_bytes: unsent_bytes,
+            moved_bytes: self.total_sent_bytes.get(),
+            remaining_bytes: unsent_bytes,
+        })
     }
 
     /// Stops reading until [`Connection::resume`]. A partial frame does not time out in the meantime.

@@ -226,7 +226,8 @@ impl Steps {
         let is_sheddable = result_bytes > 0 && !request.is_write();
         let is_sent = matches!(request, Request::Group(_))
             || !matches!(*target, Target::Reply(format) if format != Format::Value);
-        if is_sheddable && is_sent && must_shed {
+        let is_shed = is_sheddable && is_sent && must_shed;
+        if is_shed {
             result = Err(ServerError::overloaded(Refusal::ResponseMemory));
             result_bytes = 0;
         }
@@ -236,7 +237,8 @@ impl Steps {
             Err(error) => is_transient(error, request) && age < DEFAULT_TIMEOUT,
         };
         if must_retry {
-            self.backoff_until = now + RETRY_AFTER;
+            // Each attempt reads the large value again. Backing off also gives newer commands the next free memory.
+            self.backoff_until = now + if is_shed { RETRY_AFTER.max(age / 2) } else { RETRY_AFTER };
             return self.pipeline.retry(position);
         }
         *outcome = Some(result);

@@ -33,6 +33,7 @@ use crate::net::lane::Lane;
 use crate::net::link::{Link, LinkError, LinkId};
 use crate::net::poller::{Poller, Readiness};
 use crate::net::ready_queue::ReadyQueue;
+use crate::slow_transfers::{CHECK_INTERVAL, SlowTransfers};
 
 /// Maximum number of bytes to read from one lane of a link per iteration.
 const LINK_BYTES_PER_ITERATION: usize = 4 * READ_BYTES;
@@ -65,6 +66,9 @@ pub struct Connections {
     /// The read buffer, shared by all sockets.
     scratch: Vec<u8>,
     intake: Intake,
+    uploads: SlowTransfers,
+    downloads: SlowTransfers,
+    transfers_checked_at: Instant,
     /// The end of the last stall for which the connections have been checked.
     resumed_at: Option<Instant>,
 }
@@ -116,6 +120,9 @@ impl Connections {
             ready_links: Rc::default(),
             scratch: vec![0; READ_BYTES],
             intake: Intake::new(max_request_bytes),
+            uploads: SlowTransfers::default(),
+            downloads: SlowTransfers::default(),
+            transfers_checked_at: Instant::default(),
             resumed_at: None,
         }
     }
@@ -224,6 +231,27 @@ impl Connections {
         self.read_links(worker);
         worker.on_tick();
         worker.check_inbound_peers(self.open.values());
+        if worker.instant().since(self.transfers_checked_at) >= CHECK_INTERVAL {
+            self.transfers_checked_at = worker.instant();
+            self.evict_slow_transfers(worker);
+        }
+    }
+
+    /// Closes the connections of slow clients whose memory other requests are waiting for.
+    fn evict_slow_transfers(&mut self, worker: &mut Worker) {
+        let uploads = self.open.values().filter_map(|connection| connection.upload());
+        let mut evicted = self.uploads.check(uploads, |tenant| self.intake.reservations.wanted_from(tenant));
+        if !evicted.is_empty() {
+            self.intake.reservations.prefer_newest_waiters();
+        }
+        let downloads = self.open.values().filter_map(|connection| connection.download());
+        evicted.extend(self.downloads.check(downloads, |tenant| worker.response_memory.wanted_from(tenant)));
+        worker.response_memory.retain_waiters(|()| false);
+        for connection in evicted.into_iter().filter_map(|token| self.open.get(key(token))) {
+            tracing::debug!(peer = %connection.peer, "closed a slow connection: other requests need its memory");
+            worker.metrics().connections_dropped.increment(1);
+            connection.close();
+        }
     }
 
     /// Fires the shard's hedge and fallback timers after reading everything that the peers have sent.

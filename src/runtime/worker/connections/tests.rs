@@ -25,8 +25,8 @@ use crate::worker::mailbox::WorkerMessage;
 /// A value size so large that a few values fill all socket buffers.
 const LARGE: usize = 512 * 1024;
 
-/// Memory for two requests with [`LARGE`] values, including their keys.
-const REQUEST_MEMORY: usize = 1024 * 1024 + 1024;
+/// Memory for two requests with [`LARGE`] values, including their keys and the room that they leave for smaller ones.
+const REQUEST_MEMORY: usize = 2 * LARGE + LARGE / 4 + 1024;
 
 impl TestWorker {
     fn client(&mut self) -> TestSocket {

@@ -6,6 +6,7 @@
 mod canary;
 pub(crate) mod corrupt_block;
 mod slow_clients;
+mod slow_transfers;
 mod fairness;
 mod garbage_handshakes;
 mod bit_rot;

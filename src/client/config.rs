@@ -44,6 +44,7 @@ pub struct ClientConfig {
     /// The cluster ID that the first connection reported. The client does not use nodes that report a different one.
     pub(super) cluster: Option<ClusterId>,
     /// Pins all connections to this core of each node. With `None`, each request goes to the core that serves its key.
+    /// A node that is short of connections rejects pinned ones first.
     pub core: Option<CoreId>,
     /// Enables token-aware routing, which uses the ring to send each request directly to a replica of its key. If
     /// disabled, the first seed node forwards all requests.

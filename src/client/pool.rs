@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::backoff::Backoff;
-use sloop_wire::message::{ClientRequest, ClientResponse, RingMap};
+use sloop_wire::message::{ClientRequest, ClientResponse, RingMap, ServerError};
 use sloop_wire::timeouts::CLIENT_PROBE_TIMEOUT;
 use sloop_wire::types::NodeId;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -15,7 +15,7 @@ use tracing::debug;
 
 use super::config::ClientConfig;
 use super::connection::{Connection, MAX_QUEUED_REQUESTS, QueuedRequest, SharedConnectionState, connect, connect_to};
-use super::error::Result;
+use super::error::{Error, Result};
 use super::ring::{Target, Topology, is_unroutable};
 use super::routing::{ConnectionHandle, PoolCommand, RoutingTable};
 
@@ -29,13 +29,13 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// Backoff before reconnecting to a failed node.
 const RECONNECT_BACKOFF: Backoff = Backoff { min: Duration::from_millis(100), max: Duration::from_secs(5) };
 
-/// How long the client waits before requesting a core again after the node assigned it a different one.
-const MISASSIGNED_CORE_BACKOFF: Duration = Duration::from_secs(30);
+/// How long the client waits before requesting a core again, after the node assigned it another one or had no room.
+const CORE_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The result of one of the pool's background tasks.
 enum TaskResult {
     Closed { target: Target, remote: Arc<SharedConnectionState>, is_lost: bool },
-    Connected { to: Target, connection: Result<Connection> },
+    Connected { to: Target, is_any_core: bool, connection: Result<Connection> },
     Discovered(Result<Connection>),
     Ring(Option<RingMap>),
 }
@@ -50,6 +50,8 @@ pub(super) struct Pool {
     connecting: BTreeSet<Target>,
     /// Targets for which the node assigned a different core, and when they may be requested again.
     misassigned_cores: BTreeMap<Target, Instant>,
+    /// Nodes that had no room for a connection to a particular core, and when one may be requested again.
+    full_nodes: BTreeMap<NodeId, Instant>,
     /// Requests that are waiting for any connection to open.
     waiting_requests: Vec<oneshot::Sender<Result<ConnectionHandle>>>,
     is_discovering: bool,
@@ -83,6 +85,7 @@ impl Pool {
             failures: BTreeMap::new(),
             connecting: BTreeSet::new(),
             misassigned_cores: BTreeMap::new(),
+            full_nodes: BTreeMap::new(),
             waiting_requests: Vec::new(),
             is_discovering: false,
             first_node: first.target().node,
@@ -147,14 +150,22 @@ impl Pool {
     fn on_task_result(&mut self, result: TaskResult) {
         match result {
             TaskResult::Closed { target, remote, is_lost } => self.on_closed(target, &remote, is_lost),
-            TaskResult::Connected { to, connection } => {
+            TaskResult::Connected { to, is_any_core, connection } => {
                 self.connecting.remove(&to);
                 match connection {
                     Ok(connection) => {
+                        if !is_any_core {
+                            self.full_nodes.remove(&to.node);
+                        }
                         if connection.target() != to {
-                            self.misassigned_cores.insert(to, Instant::now() + MISASSIGNED_CORE_BACKOFF);
+                            self.misassigned_cores.insert(to, Instant::now() + CORE_BACKOFF);
                         }
                         self.add_connection(connection);
+                    }
+                    // The node works, so requests need not avoid it.
+                    Err(Error::Server(ServerError::TooManyConnections { .. })) if !is_any_core => {
+                        debug!("the node has no room for a connection to each core");
+                        self.full_nodes.insert(to.node, Instant::now() + CORE_BACKOFF);
                     }
                     Err(error) => {
                         debug!(%error, "cannot connect");
@@ -201,12 +212,21 @@ impl Pool {
         {
             return;
         }
+        // A full node still has room for a client's first connection, if that leaves the core to the node.
+        let mut is_any_core = false;
+        if let Some(&retry_at) = self.full_nodes.get(&to.node) {
+            is_any_core = self.table.connections_to(to.node).next().is_none();
+            let is_connecting = self.connecting.iter().any(|target| target.node == to.node);
+            if is_connecting || (!is_any_core && Instant::now() < retry_at) {
+                return;
+            }
+        }
         let Some(address) = self.address(to.node) else { return };
         if self.connecting.insert(to) {
             let config = self.config.clone();
             self.tasks.spawn(async move {
-                let connection = connect_to(&config, None, address, Some(to.core)).await;
-                TaskResult::Connected { to, connection }
+                let connection = connect_to(&config, None, address, (!is_any_core).then_some(to.core)).await;
+                TaskResult::Connected { to, is_any_core, connection }
             });
         }
     }
@@ -330,6 +350,7 @@ impl Pool {
             debug!(nodes = topology.nodes.len(), "received a new ring");
         }
         self.failures.retain(|node, _| topology.node(*node).is_some());
+        self.full_nodes.retain(|node, _| topology.node(*node).is_some());
         if let Some(region) = topology.region(self.first_node) {
             self.table.region = Some(region.to_owned());
         }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_replication::codec::peer::MAX_PEER_FRAME_BYTES;
+use sloop_replication::io::tenant::Tenant;
 use sloop_runtime::net::auth::TokenHash;
 use sloop_runtime::net::inbound::{Accepted, Caller};
 use sloop_runtime::net::slots::{ConnectionSlots, Slot};
@@ -34,6 +35,7 @@ use super::auth_failures;
 use super::handshake::{self, ConnectionError};
 use super::listener::{self, Listener, NOT_THE_REDIS_PORT, is_redis_command, send_and_close, wait_for_client_hello};
 use super::member_rpc;
+use super::metrics::ConnectionLimit;
 use super::node::NodeContext;
 use super::pool::{Stage, Ticket};
 
@@ -66,7 +68,7 @@ pub(super) enum AcceptError {
 #[derive(Clone)]
 pub struct Acceptor {
     pub(super) node: NodeContext,
-    pub(super) client_slots: ConnectionSlots,
+    client_slots: ConnectionSlots,
     control_thread: Handle,
 }
 
@@ -98,6 +100,7 @@ impl Acceptor {
                 let (socket, peer) = listener::accept(&listener.socket).await;
                 if listener.pool.wait_for_capacity(|| acceptor.client_slots.count() as usize).await {
                     acceptor.node.metrics.record_handshake(false);
+                    acceptor.node.metrics.record_rejection(ConnectionLimit::Unauthenticated);
                 }
                 let acceptor = Arc::clone(&acceptor);
                 listener.pool.spawn(|ticket| async move {
@@ -201,9 +204,41 @@ impl Acceptor {
         if SUPPORTED_VERSIONS.negotiate(handshake.versions).is_none() {
             return Err(ServerError::UnsupportedVersion { min, max }.into());
         }
-        let slot = tenant.map(|tenant| self.client_slots.take(tenant, handshake.core)).transpose();
+        let Some(tenant) = tenant else { return Ok((handshake, None)) };
+        let slot = self.take_client_slot(tenant, handshake.core).await;
         // Report the tenant's share as the limit. It may be less than the total number of slots.
-        Ok((handshake, slot.map_err(|open| ServerError::TooManyConnections { open, max: open })?))
+        Ok((handshake, Some(slot.map_err(|open| ServerError::TooManyConnections { open, max: open })?)))
+    }
+
+    /// Takes a slot for a client. One that requests a core gets only a spare slot, and any other may evict such
+    /// connections. Fails with the number of open connections.
+    pub(super) async fn take_client_slot(&self, tenant: Tenant, core: Option<CoreId>) -> Result<Slot, u32> {
+        let (slots, metrics) = (&self.client_slots, &self.node.metrics);
+        if let Some(core) = core
+            && self.node.cores.count > 1
+        {
+            return slots
+                .take_for_routing(tenant, core)
+                .inspect_err(|_| metrics.record_rejection(ConnectionLimit::Routing));
+        }
+        if let Ok(slot) = slots.take(tenant, None) {
+            return Ok(slot);
+        }
+        for core in slots.workers_with_routing() {
+            // Another client may get the free slot, and it takes more than one to enlarge a tenant's share.
+            while self.node.workers.evict_routing_connection(core).await {
+                if let Ok(slot) = slots.take(tenant, None) {
+                    return Ok(slot);
+                }
+            }
+        }
+        slots.take(tenant, None).inspect_err(|open| {
+            metrics.record_rejection(if *open < slots.max() {
+                ConnectionLimit::Share
+            } else {
+                ConnectionLimit::Clients
+            });
+        })
     }
 
     /// Sends the welcome message to a client, and passes the connection to its worker.
@@ -241,7 +276,8 @@ impl Acceptor {
         let admit = |node| {
             // A membership exchange is short and ends within this function, so it counts as a handshake.
             if handshake.kind != ConnectionKind::Membership {
-                slot = Some(self.node.peer_slots.take(node, handshake.kind, core)?);
+                let taken = self.node.peer_slots.take(node, handshake.kind, core);
+                slot = Some(taken.inspect_err(|_| self.node.metrics.record_rejection(ConnectionLimit::Peers))?);
             }
             Ok(())
         };

@@ -20,7 +20,7 @@ use sloop_runtime::metrics::worker::WorkerMetrics;
 use sloop_wire::types::CoreId;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::recorder::Recorder;
 
@@ -44,6 +44,8 @@ pub struct Metrics {
     uptime_seconds: Gauge,
     handshakes_accepted: Counter,
     handshakes_rejected: Counter,
+    /// The number of rejections for each limit, and the time of the last one.
+    connections_rejected: [(Counter, watch::Sender<Option<Instant>>); ConnectionLimit::ALL.len()],
     view_epoch: Gauge,
     layout_number: Gauge,
     layout_nodes: Gauge,
@@ -55,6 +57,41 @@ pub struct Metrics {
     last_reload: Gauge,
     /// Registers the metrics that appear after startup.
     node: Registrar,
+}
+
+/// A limit for which a node rejects connections (docs/reference/limits.md).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ConnectionLimit {
+    /// The slots for clients of the binary and Redis protocols.
+    Clients,
+    /// A tenant's share of those slots.
+    Share,
+    /// The part of those slots that [routing connections](sloop_runtime::net::slots) may take.
+    Routing,
+    /// A tenant's share of the HTTP connections.
+    Http,
+    /// The file descriptors for links to other nodes.
+    Peers,
+    /// The unauthenticated connections of the binary and Redis ports.
+    Unauthenticated,
+}
+
+impl ConnectionLimit {
+    /// All limits, in the order of their discriminants.
+    pub(crate) const ALL: [ConnectionLimit; 6] =
+        [Self::Clients, Self::Share, Self::Routing, Self::Http, Self::Peers, Self::Unauthenticated];
+
+    /// Returns the value of the `limit` label.
+    fn label(self) -> &'static str {
+        match self {
+            Self::Clients => "clients",
+            Self::Share => "share",
+            Self::Routing => "routing",
+            Self::Http => "http",
+            Self::Peers => "peers",
+            Self::Unauthenticated => "unauthenticated",
+        }
+    }
 }
 
 /// The outcomes of receiving a gossip packet, and their labels.
@@ -113,6 +150,11 @@ impl Metrics {
             uptime_seconds: gauge("sloop_uptime_seconds", "Time since the node started."),
             handshakes_accepted: handshakes("accepted"),
             handshakes_rejected: handshakes("rejected"),
+            connections_rejected: ConnectionLimit::ALL.map(|limit| {
+                let help = "Connections rejected for a limit.";
+                let count = node.with("limit", limit.label()).counter("sloop_connections_rejected_total", help);
+                (count, watch::Sender::new(None))
+            }),
             view_epoch: gauge(
                 "sloop_view_epoch",
                 "Number of layout, address, liveness and round-trip changes that this node has seen.",
@@ -142,6 +184,18 @@ impl Metrics {
     pub(crate) fn record_handshake(&self, accepted: bool) {
         let outcome = if accepted { &self.handshakes_accepted } else { &self.handshakes_rejected };
         outcome.increment(1);
+    }
+
+    /// Counts a connection that was rejected for a limit.
+    pub(crate) fn record_rejection(&self, limit: ConnectionLimit) {
+        let (count, last) = &self.connections_rejected[limit as usize];
+        count.increment(1);
+        last.send_replace(Some(Instant::now()));
+    }
+
+    /// Returns when a connection was last rejected for a limit.
+    pub(crate) fn last_rejection(&self, limit: ConnectionLimit) -> Option<Instant> {
+        *self.connections_rejected[limit as usize].1.borrow()
     }
 
     /// Registers the counter of requests that the ACL has denied for an access token.

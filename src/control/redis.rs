@@ -97,7 +97,7 @@ async fn admit(
         return Err(client.reject(Error::unsupported("this node accepts only TLS, so use a rediss:// URL")).await);
     }
     let (token, tenant) = client.authenticate().await?;
-    let Ok(slot) = acceptor.client_slots.take(tenant, None) else {
+    let Ok(slot) = acceptor.take_client_slot(tenant, None).await else {
         return Err(client.reject(Error::MAX_CLIENTS).await);
     };
     acceptor.pass_to_worker(client.socket, client.input, (peer, slot, Caller::Redis(token)), Features::default())

@@ -137,7 +137,7 @@ fn spawn_worker(core: u16, connections: flume::Sender<Accepted>) -> flume::Sende
                 ControlMessage::ListClients(reply) => {
                     let _ = reply.send(vec![]);
                 }
-                ControlMessage::Dialed { .. } => {}
+                ControlMessage::Dialed { .. } | ControlMessage::EvictRoutingConnection(_) => {}
                 ControlMessage::Connection(connection) => {
                     let _ = connections.send(connection);
                 }

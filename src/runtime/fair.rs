@@ -279,6 +279,11 @@ impl Limiter {
         Some(Permit { limiter: self.clone(), tenant, amount })
     }
 
+    /// Returns whether another `amount` is within the tenant's share.
+    pub fn admits(&self, tenant: Tenant, amount: usize) -> bool {
+        self.lock().admits(tenant, amount)
+    }
+
     /// Waits until `amount` is within the tenant's share, and reserves it. Dropping the future cancels the wait.
     pub async fn acquire(&self, tenant: Tenant, amount: usize) -> Permit {
         if let Some(permit) = self.try_acquire(tenant, amount) {

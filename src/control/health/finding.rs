@@ -44,6 +44,7 @@ impl Kind {
     pub(super) const NOT_VOTING: Kind = Kind("not_voting", Warning, DEGRADED);
     pub(super) const FEW_REQUESTS_FAILING: Kind = Kind("requests_failing", Warning, &[]);
     pub(super) const DESCRIPTORS_LOW: Kind = Kind("descriptors_low", Warning, &[]);
+    pub(super) const CONNECTIONS_REJECTED: Kind = Kind("connections_rejected", Warning, &[]);
     pub(super) const DISK_LOW: Kind = Kind("disk_low", Warning, &[]);
     pub(super) const COMPACTION_BEHIND: Kind = Kind("compaction_behind", Warning, &[]);
     pub(super) const REQUESTS_SLOW: Kind = Kind("requests_slow", Warning, &[]);
@@ -61,6 +62,7 @@ impl Kind {
     pub(super) const NODE_LEAVING: Kind = Kind("node_leaving", Info, UNCONVERGED);
     pub(super) const NODE_STAGED: Kind = Kind("node_staged", Info, &[]);
     pub(super) const CATCHING_UP: Kind = Kind("catching_up", Info, UNCONVERGED);
+    pub(super) const ROUTING_LIMITED: Kind = Kind("routing_limited", Info, &[]);
     pub(super) const TOO_FEW_NODES: Kind = Kind("too_few_nodes", Info, &[]);
     pub(super) const UPGRADING: Kind = Kind("upgrading", Info, &[]);
 

@@ -6,6 +6,7 @@
 //! The readiness check compares the same result with that of the other nodes (`service.rs`).
 
 mod availability;
+mod connections;
 mod finding;
 mod model;
 pub mod monitor;

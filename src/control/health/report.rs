@@ -10,6 +10,7 @@ use sloop_runtime::disk_threads::maintenance::StoreHealth;
 use sloop_tls::EXPIRY_WARNING;
 
 use super::availability::peers;
+use super::connections::rejection_findings;
 use super::finding::Kind;
 use super::model::{Disk, NodeReport};
 use super::readiness::{self, Problem};
@@ -62,6 +63,7 @@ impl NodeReport {
             ));
         }
         findings.extend(load_findings(name, &node.time_series.borrow()));
+        findings.extend(rejection_findings(node));
         if !problems.contains(&Problem::CertificateInvalid) {
             findings.extend(certificate_finding(node));
         }

@@ -53,11 +53,13 @@ def replicas_of(node, key):
     return [(name, int(core)) for name, core in re.findall(r"^replica +(\S+) .* core (\d+)", output, re.MULTILINE)]
 
 
-def local_cluster(directory, size, *options):
+def local_cluster(directory, size, *options, memory_mib=256):
     """Returns a `launcher.cluster` whose nodes listen on the default ports of their own loopback addresses."""
     subnet = f"127.{random.randrange(1, 255)}.{random.randrange(255)}"
     addresses = [(f"{subnet}.{number}", sloop.DEFAULT_PORT) for number in range(1, size + 1)]
-    return launcher.cluster(SLOOP, directory, addresses, "--memory", "256MiB", "--partitions", "128", *options)
+    return launcher.cluster(
+        SLOOP, directory, addresses, "--memory", f"{memory_mib}MiB", "--partitions", "128", *options
+    )
 
 
 class Blocking:

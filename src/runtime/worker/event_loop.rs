@@ -257,6 +257,11 @@ impl<B: Backend> EventLoop<B> {
                     // The requester may have timed out.
                     let _ = reply.send(clients.collect());
                 }
+                ControlMessage::EvictRoutingConnection(reply) => {
+                    if !reply.is_closed() {
+                        let _ = reply.send(connections.evict_routing_connection());
+                    }
+                }
                 ControlMessage::Dialed { to, attempt, dialed } => connections.on_dialed(worker, to, attempt, dialed),
             }
         }

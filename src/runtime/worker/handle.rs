@@ -35,6 +35,9 @@ pub const RESPONSE_GRACE: Duration = Duration::from_millis(250);
 /// Timeout for flushing the memtables of all workers. A disk that takes longer will not recover soon.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// How long a new client waits for one worker to make room for it. Its handshake has time to ask several.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Sends requests to the workers of a node. Clones share the concurrency limits.
 #[derive(Clone, Debug)]
 pub struct WorkerHandle {
@@ -137,6 +140,13 @@ impl WorkerHandle {
     /// fails.
     pub fn register_connection(&self, accepted: Accepted) -> Result<(), ServerError> {
         self.send(accepted.slot.core(), ControlMessage::Connection(accepted))
+    }
+
+    /// Has a worker evict an idle [routing connection](crate::net::slots). Returns false if it has none, or is stuck.
+    pub async fn evict_routing_connection(&self, core: CoreId) -> bool {
+        let (reply, response) = oneshot::channel();
+        self.send(core, ControlMessage::EvictRoutingConnection(reply)).is_ok()
+            && receive_within(EVICTION_TIMEOUT, response).await.unwrap_or(false)
     }
 
     /// Reports the result of a dial request. If the mailbox is full, closes the connections and fails.

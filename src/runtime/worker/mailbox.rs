@@ -82,6 +82,8 @@ pub enum ControlMessage {
     Connection(Accepted),
     /// A request to describe the connections of all clients.
     ListClients(oneshot::Sender<Vec<ClientInfo>>),
+    /// A request to evict an idle [routing connection](crate::net::slots). The reply says whether there was one.
+    EvictRoutingConnection(oneshot::Sender<bool>),
     /// The result of a [`DialRequest`](crate::net::dial::DialRequest). `dialed` has a connection for each lane, or
     /// is `None` if the attempt failed.
     Dialed { to: LinkId, attempt: u64, dialed: Option<[Dialed; 2]> },

@@ -121,6 +121,9 @@ pub struct RequestError {
 }
 
 impl RequestError {
+    /// The kind of error of a connection for which the server has no room.
+    pub(crate) const TOO_MANY_CONNECTIONS: &str = "too many connections";
+
     /// Creates an error that a retry cannot fix.
     pub fn permanent(kind: &'static str, message: impl Into<String>) -> RequestError {
         RequestError { kind, message: message.into(), is_retryable: false }

@@ -12,6 +12,7 @@ mod clients;
 mod cluster;
 mod cluster_cli;
 mod command;
+mod connection_limits;
 mod destructive;
 mod dev;
 mod diagnostics;

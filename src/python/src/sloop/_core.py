@@ -234,7 +234,7 @@ class Core:
             is_interrupted = False
             return transfer_time
         finally:
-            for connection in held.values():
+            for connection in set(held.values()):
                 pool.release(connection, is_interrupted)
 
     async def update(

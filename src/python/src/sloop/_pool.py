@@ -8,6 +8,7 @@ import os
 import random
 import ssl
 import threading
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,11 +18,11 @@ from typing import Any
 from . import _commands
 from ._backend import Backend, Connection, Endpoint, Event
 from ._config import Address, Config
-from ._protocol import ANY_CORE, PROGRESS_REPORTS, Request, handshake
+from ._protocol import ANY_CORE, PROGRESS_REPORTS, TOO_MANY_CONNECTIONS, Request, handshake
 from ._routing import Router, Target
 from ._session import PING_TIMEOUT, PORT_HINT, PROBE_DELAY, Exchange
 from ._types import Ring
-from .errors import AuthenticationError, ClientClosed, Error, TLSError, Unavailable
+from .errors import AuthenticationError, ClientClosed, Error, ServerError, TLSError, Unavailable
 
 log = logging.getLogger("sloop")
 
@@ -35,6 +36,8 @@ CONNECT_TIMEOUT = 10.0
 FAILOVER_INTERVAL = 1.0
 # The additional connections of a burst of threads are closed after this much idle time.
 SPARE_IDLE_TIMEOUT = 60.0
+# How long a thread waits for a free connection to a full node, before it takes a slot that another client may need.
+SHARED_CONNECTION_WAIT = 0.25
 # OpenSSL's verification codes for a certificate that is not valid for the host name or the IP address.
 NAME_MISMATCH = (62, 64)
 
@@ -63,6 +66,14 @@ class _Discovery:
         return "cannot connect to " + "; ".join(reasons)
 
 
+@dataclass(eq=False)
+class _Waiter:
+    """A thread that waits for another one to hand over its connection."""
+
+    served: Event
+    connection: Connection | None = None
+
+
 class Pool:
     """The connections of a client. It is thread-safe, and never holds its mutex while it waits."""
 
@@ -73,6 +84,7 @@ class Pool:
         self._backend = backend
         self._mutex = threading.RLock()
         self._connections: dict[Target, list[Connection]] = {}
+        self._waiters: defaultdict[str, deque[_Waiter]] = defaultdict(deque)
         self._discovery: _Discovery | None = None
         self._next_failover = -math.inf
         self._next_refresh = monotonic() + REFRESH_INTERVAL
@@ -82,7 +94,7 @@ class Pool:
     async def checkout(
         self, request: Request[Any], tried: Collection[str], deadline: float, held: dict[Target, Connection]
     ) -> Connection:
-        """Returns the connection for a request. It is one of `held`, or is added to it, and needs a `release`."""
+        """Returns the connection for a request. It is in `held` afterwards, and needs a single `release`."""
         may_fail_over = True
         while True:
             now = monotonic()
@@ -98,7 +110,7 @@ class Pool:
                 await self._backend.wait(discovery.finished, min(PROBE_DELAY, (deadline - now) / 2))
             elif discovery:
                 await self._wait_for(discovery, deadline)
-            elif target and (connection := held.get(target) or await self._take(target, deadline)):
+            elif target and (connection := held.get(target) or await self._take(target, deadline, held.values())):
                 held[target] = connection
                 return connection
 
@@ -111,6 +123,11 @@ class Pool:
             elif connection.session.is_closed:
                 self._discard(connection)
                 self._on_failure(target_of(connection).node)
+            elif waiters := self._waiters.get(target_of(connection).node):
+                connection.users += 1
+                waiter = waiters.popleft()
+                waiter.connection = connection
+                waiter.served.set()
 
     def on_rejection(self, connection: Connection) -> None:
         with self._mutex:
@@ -135,17 +152,28 @@ class Pool:
     def _all(self) -> list[Connection]:
         return [connection for connections in self._connections.values() for connection in connections]
 
-    async def _take(self, target: Target, deadline: float) -> Connection | None:
-        """Checks out a connection to a target. Returns None if it turns out to be closed."""
+    async def _take(self, target: Target, deadline: float, held: Collection[Connection] = ()) -> Connection | None:
+        """Checks out a connection to a target, or to any core of a full node. Returns None if it has to be repeated."""
         with self._mutex:
             if target not in self._connections:
                 return None
-            for connection in self._connections[target]:
+            candidates = self._connections[target]
+            if is_full := self.router.is_full(target.node, monotonic()):
+                candidates = candidates + [each for each in self._all() if target_of(each).node == target.node]
+            for connection in candidates:
+                if connection in held:
+                    return connection
                 if is_free := connection.users == 0 or self._backend.multiplexes:
                     connection.users += 1
                     break
+            if must_wait := is_full and not is_free:
+                waiter = _Waiter(self._backend.event())
+                self._waiters[target.node].append(waiter)
+        if must_wait:
+            shared = await self._wait_for_release(target.node, waiter, deadline)
+            return shared or await self._open_another(connection, ANY_CORE, deadline)
         if not is_free:
-            return await self._open_another(connection, deadline)
+            return await self._open_another(connection, target.core, deadline)
         is_usable = False
         try:
             is_usable = connection.is_usable()
@@ -155,6 +183,20 @@ class Pool:
                     connection.users -= 1
                     self._discard(connection)
         return connection if is_usable else None
+
+    async def _wait_for_release(self, node: str, waiter: _Waiter, deadline: float) -> Connection | None:
+        """Returns the connection that a queued waiter gets, or None if none is released soon."""
+        is_interrupted = True
+        try:
+            await self._backend.wait(waiter.served, min(SHARED_CONNECTION_WAIT, (deadline - monotonic()) / 2))
+            is_interrupted = False
+        finally:
+            with self._mutex:
+                if waiter.connection is None:
+                    self._waiters[node].remove(waiter)
+                elif is_interrupted:
+                    self.release(waiter.connection, is_interrupted=False)
+        return waiter.connection
 
     def _add(self, connection: Connection) -> None:
         target = target_of(connection)
@@ -288,12 +330,24 @@ class Pool:
             with self._mutex:
                 # The address is that of an open connection if the node advertises none, and may then be a host name.
                 ip = next((each.endpoint.ip for each in self._all() if each.endpoint.address == address), ip)
-            reached = await self._open_at(address, ip, wanted.core)
+            reached = await self._open_core(wanted, address, ip)
         except Error as error:
             log.info("cannot connect to node %s at %s: %s", wanted.node, address, error)
         finally:
             with self._mutex:
                 self.router.on_connect_finished(wanted, reached, monotonic())
+
+    async def _open_core(self, wanted: Target, address: Address, ip: str) -> Target:
+        """Connects to a core, or settles for another core of a full node. Returns the one that requests will use."""
+        try:
+            return await self._open_at(address, ip, wanted.core)
+        except Error as error:
+            if not _is_full(error):
+                raise
+        with self._mutex:
+            self.router.on_full(wanted.node, monotonic())
+            other = next((target for target in self._connections if target.node == wanted.node), None)
+        return other or await self._open_at(address, ip, ANY_CORE)
 
     async def _open_at(self, address: Address, ip: str, core: int) -> Target:
         # Certificates need not cover the addresses in the ring, so that of any seed node is accepted there as well.
@@ -317,15 +371,19 @@ class Pool:
         self._add(connection)
         return target_of(connection)
 
-    async def _open_another(self, busy: Connection, deadline: float) -> Connection:
-        """Returns a new connection to a target whose connections are all in use by other threads."""
+    async def _open_another(self, busy: Connection, core: int, deadline: float) -> Connection | None:
+        """Opens a connection because other threads use the existing ones. Returns None if the node is full."""
         timeout = min(2 * PING_TIMEOUT + 4 * busy.session.connect_time, max(deadline - monotonic(), 0.001))
-        target = target_of(busy)
+        node = target_of(busy).node
         try:
-            connection = await self._connect(busy.endpoint, target.core, timeout)
+            connection = await self._connect(busy.endpoint, core, timeout)
         except Error as error:
             with self._mutex:
-                self._on_failure(target.node)
+                if not _is_full(error):
+                    self._on_failure(node)
+                elif core != ANY_CORE:
+                    self.router.on_full(node, monotonic())
+                    return None
             error.args = (f"cannot connect to {busy.endpoint.address}: {error}",)
             raise
         connection.users = 1
@@ -368,6 +426,10 @@ class Pool:
         if isinstance(ring := exchange.responses[0], Ring):
             with self._mutex:
                 self.router.on_ring(ring, target_of(connection).node, rtt)
+
+
+def _is_full(error: Error) -> bool:
+    return isinstance(error, ServerError) and error.code == TOO_MANY_CONNECTIONS
 
 
 def _no_response() -> Unavailable:

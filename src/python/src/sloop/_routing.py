@@ -17,8 +17,8 @@ from ._types import Ring, RingNode
 MAX_TARGETS = 256
 # Bounds of the exponential backoff before reconnecting to a failed node.
 MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY = 0.1, 5.0
-# How long to wait before requesting a core again, after the connection ended up at another one.
-MISASSIGNED_DELAY = 30.0
+# How long to wait before requesting a core again, after the connection ended up at another one or was rejected.
+CORE_DELAY = 30.0
 # How many nodes from the ring to try, if no seed node responds.
 MAX_FALLBACK_ADDRESSES = 8
 # Shorter round trips occur within one site, and count as equal.
@@ -44,6 +44,7 @@ class _Health:
     failures: int = 0
     connect_after: float = -math.inf
     avoid_until: float = -math.inf
+    full_until: float = -math.inf
     is_connecting: bool = False
     rtt: float = math.inf
     """The lowest sample since the last failure. Queueing only adds to a sample, so this part is due to distance."""
@@ -130,10 +131,18 @@ class Router:
         if reached is None:
             self._back_off(wanted.node, now)
         elif reached != wanted:
-            self._misassigned[wanted] = now + MISASSIGNED_DELAY
+            self._misassigned[wanted] = now + CORE_DELAY
         else:
             self._misassigned.pop(wanted, None)
         self._routes.clear()
+
+    def on_full(self, node: str, now: float) -> None:
+        """Records that a node has had no room for a connection to a particular core."""
+        self._health[node].full_until = now + CORE_DELAY
+
+    def is_full(self, node: str, now: float) -> bool:
+        """Returns whether the client makes do with the connections that it has to a node."""
+        return now < self._health[node].full_until
 
     def on_failure(self, node: str, now: float) -> None:
         """Records that a connection has broken, so that requests avoid its node for a while."""
@@ -207,6 +216,8 @@ class Router:
         """Asks for a connection, one at a time for each node. Returns whether one is being opened."""
         health = self._health[target.node]
         is_allowed = now >= max(health.connect_after, self._misassigned.get(target, -math.inf))
+        if self.is_full(target.node, now) and any(other.node == target.node for other in self._open):
+            is_allowed = False
         if address and is_allowed and not health.is_connecting and 0 < len(self._open) < MAX_TARGETS:
             health.is_connecting = True
             self.wanted.append((target, address))

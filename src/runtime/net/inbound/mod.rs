@@ -139,7 +139,8 @@ pub struct Connection {
     partial_frame_since: Cell<Option<(Instant, usize)>>,
     /// When the client last made progress reading its responses, or `None` if all of them have been sent.
     unsent_since: Cell<Option<Instant>>,
-    _slot: Slot,
+    /// `None` once the connection has been evicted.
+    slot: RefCell<Option<Slot>>,
 }
 
 /// The reason why no more requests can be read from a connection.
@@ -200,7 +201,7 @@ impl Connection {
             ready_queue,
             partial_frame_since: Cell::new(None),
             unsent_since: Cell::new(None),
-            _slot: slot,
+            slot: RefCell::new(Some(slot)),
         }))
     }
 
@@ -517,6 +518,18 @@ impl Connection {
             self.client_status.borrow_mut().on_close();
             self.schedule();
         }
+    }
+
+    /// Returns when a [routing connection](super::slots) last received input, unless it is in use or of another kind.
+    pub fn evictable_since(&self) -> Option<Instant> {
+        let is_routing = self.slot.borrow().as_ref().is_some_and(Slot::is_routing);
+        (is_routing && self.is_idle() && self.buffered_bytes() == 0).then(|| self.stream.read_at())
+    }
+
+    /// Closes the socket, and frees its slot at once.
+    pub fn evict(self: &Rc<Self>) {
+        self.close();
+        self.slot.take();
     }
 
     pub fn is_closed(&self) -> bool {

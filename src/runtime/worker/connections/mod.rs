@@ -287,6 +287,15 @@ impl Connections {
         worker.metrics().connections.set(self.open.len() as f64);
     }
 
+    /// Evicts the routing connection that has been idle the longest. Returns false if none is idle.
+    pub fn evict_routing_connection(&self) -> bool {
+        let idle = self.open.values().filter_map(|connection| Some((connection.evictable_since()?, connection)));
+        let Some((_, connection)) = idle.min_by_key(|(since, _)| *since) else { return false };
+        tracing::debug!(peer = %connection.peer, "closed an idle routing connection to make room for a new client");
+        connection.evict();
+        true
+    }
+
     fn poll(&mut self, worker: &mut Worker) {
         self.events.extend(self.poller.poll());
         let has_hang_ups = self.events.iter().any(|event| event.hung_up);

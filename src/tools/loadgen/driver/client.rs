@@ -48,6 +48,8 @@ pub(super) struct Client<C> {
     routed: BTreeMap<usize, usize>,
     /// The connection to the seed.
     fallback: usize,
+    /// Whether a node has had no room for a connection to a particular core. The fallback then requests none.
+    is_short_of_connections: bool,
     /// The connection that got the latest request.
     latest: usize,
     /// The connections that [`Client::flush`] has to write to.
@@ -77,6 +79,7 @@ impl<C: Codec> Client<C> {
             routes: None,
             routed: BTreeMap::new(),
             fallback: 0,
+            is_short_of_connections: false,
             latest: 0,
             unflushed: vec![],
         };
@@ -101,8 +104,8 @@ impl<C: Codec> Client<C> {
         self.routed = needed.into_iter().map(|i| (i, self.use_connection(routes.destinations[i]))).collect();
         let to_seed = self.routed.iter().find(|(i, _)| routes.destinations[**i].address == self.seed);
         self.fallback = match to_seed {
-            Some((_, connection)) => *connection,
-            None => self.use_connection(Destination { address: self.seed, core: None }),
+            Some((_, connection)) if !self.is_short_of_connections => *connection,
+            _ => self.use_connection(Destination { address: self.seed, core: None }),
         };
         self.routes = Some(routes.clone());
     }
@@ -198,6 +201,11 @@ impl<C: Codec> Client<C> {
         self.in_flight -= connection.in_flight();
         connection.fail_in_flight(now, scheduler, self.recorder.as_ref());
         connection.disconnect(now);
+        if error.kind == RequestError::TOO_MANY_CONNECTIONS && connection.destination.core.is_some() {
+            connection.postpone(now);
+            self.is_short_of_connections = true;
+            self.fallback = self.use_connection(Destination { address: self.seed, core: None });
+        }
         if self.has_tried_connecting() && !self.connections.iter().any(Connection::is_usable) {
             scheduler.stats.errors.add(error.kind, 1, &error.message);
         }

@@ -21,6 +21,9 @@ const MAX_UNSENT_BYTES: usize = 256 * 1024;
 
 const RECONNECT_BACKOFF: Backoff = Backoff { min: Duration::from_millis(50), max: Duration::from_millis(800) };
 
+/// How long to wait before requesting a core again from a node that had no room.
+const FULL_NODE_BACKOFF: Duration = Duration::from_secs(30);
+
 /// The connection is closed if the server sends nothing for this long while requests are in flight.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -256,6 +259,11 @@ impl<C: Codec> Connection<C> {
         self.is_ready = false;
         self.input.clear();
         self.output.clear();
+    }
+
+    /// Postpones the next attempt of a closed connection, for which its node had no room.
+    pub(super) fn postpone(&mut self, now: Instant) {
+        self.connect_at = now + FULL_NODE_BACKOFF;
     }
 
     /// Counts all in-flight operations as failed.

@@ -300,7 +300,7 @@ fn request_error(error: &ServerError) -> RequestError {
         ServerError::Unauthorized => "unauthorized",
         ServerError::Forbidden { .. } => "forbidden",
         ServerError::UnsupportedVersion { .. } => "version",
-        ServerError::TooManyConnections { .. } => "too many connections",
+        ServerError::TooManyConnections { .. } => RequestError::TOO_MANY_CONNECTIONS,
         ServerError::TooLate { .. } => "too late",
         ServerError::TooStale { .. } => "too stale",
         ServerError::BehindContext { .. } => "behind context",

@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, timeout};
 
 use super::raw::{self, client_handshake, frames};
+use crate::connection_limits::wait_for_finding;
 use crate::harness::{MERKLE_TREE, NodeBuilder, TIMEOUT, TestNode};
 use crate::machine::{require_descriptors, runtime};
 use crate::timing::Timing;
@@ -311,6 +312,7 @@ fn one_token_cannot_take_all_connections() {
         assert_eq!(attackers.len(), 28);
         Connection::open(&node, "app").await.unwrap().succeed(&put(1), 1).await;
     });
+    wait_for_finding(&node, &["--token", "app"], "a token has used up its share of the 32 connections");
 }
 
 #[test]

@@ -1,0 +1,67 @@
+//! The findings that name the limits for which a node rejects connections.
+
+use std::time::Duration;
+
+use sloop_admin_api::health::Finding;
+
+use super::finding::Kind;
+use crate::descriptors::ConnectionLimits;
+use crate::metrics::ConnectionLimit;
+use crate::node::NodeContext;
+use crate::peer_slots::DescriptorBudget;
+
+/// How long a finding outlasts the last rejection. A bundled client asks a full node for a core every 30 s.
+const FINDING_DURATION: Duration = Duration::from_secs(60);
+
+/// Returns a finding for each limit for which this node has recently rejected connections.
+pub(super) fn rejection_findings(node: &NodeContext) -> Vec<Finding> {
+    let budget = node.peer_slots.budget;
+    let Ok(limits) = ConnectionLimits::new(budget.limit, budget.max_connections, node.memory, node.cores.count) else {
+        return Vec::new();
+    };
+    let mut findings = Vec::new();
+    for limit in ConnectionLimit::ALL {
+        if node.metrics.last_rejection(limit).is_none_or(|at| at.elapsed() > FINDING_DURATION) {
+            continue;
+        }
+        let (kind, state) = match limit {
+            ConnectionLimit::Routing => (Kind::ROUTING_LIMITED, "has no room for a connection per client and core"),
+            _ => (Kind::CONNECTIONS_REJECTED, "rejects connections"),
+        };
+        let (reason, advice) = explain(limit, budget, &limits);
+        let cause = format!("It rejected connections in the last minute, because {reason}.");
+        findings.push(kind.of_node(&node.name, state, cause, advice));
+    }
+    findings
+}
+
+/// Returns the reason for the rejections, which names the limit, and the advice.
+fn explain(limit: ConnectionLimit, budget: DescriptorBudget, limits: &ConnectionLimits) -> (String, String) {
+    let files = format!("its limit of {} open files", budget.limit);
+    let raise_files = "the limit on open files (ulimit -n, LimitNOFILE)";
+    let (clients, setting) = if limits.clients < budget.max_connections {
+        (format!("the {} connections that {files} allows", limits.clients), raise_files)
+    } else {
+        (format!("the {} connections that max_connections allows", limits.clients), "max_connections")
+    };
+    let find_clients = format!("Raise {setting}, or find the clients with `sloop cluster connections`.");
+    match limit {
+        ConnectionLimit::Clients => (format!("clients have all of {clients}"), find_clients),
+        ConnectionLimit::Share => (format!("a token has used up its share of {clients}"), find_clients),
+        ConnectionLimit::Routing => (
+            format!("it keeps the rest of {clients} for new clients"),
+            format!("Clients work with fewer connections. To save their requests a hop, raise {setting}."),
+        ),
+        ConnectionLimit::Http => (
+            format!("a token's share of its {} HTTP connections is busy", limits.http.authenticated),
+            format!("Send fewer concurrent requests, or raise memory and {raise_files}."),
+        ),
+        ConnectionLimit::Peers => {
+            (format!("{files} allows only {} with other nodes", limits.peers), format!("Raise {raise_files}."))
+        }
+        ConnectionLimit::Unauthenticated => (
+            format!("too many had not finished their handshake, for its memory or {files}"),
+            format!("Look for a connection flood, or raise {raise_files}."),
+        ),
+    }
+}

@@ -65,8 +65,11 @@ impl ClusterVersion {
     /// of hints, and the time in promises and forwarded requests.
     pub const SECOND: ClusterVersion = ClusterVersion(2);
 
+    /// Adds the groups of a Redis `WATCH` and its transaction.
+    pub const THIRD: ClusterVersion = ClusterVersion(3);
+
     /// The newest version that this build supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::SECOND;
+    pub const LATEST: ClusterVersion = ClusterVersion::THIRD;
 
     /// Whether this build reads the formats of the version.
     pub fn is_supported(self) -> bool {

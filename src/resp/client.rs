@@ -65,7 +65,9 @@ pub enum Command {
     Exec,
     /// Drop the queued commands.
     Discard,
-    /// Forget a rejected WATCH, and reply with [`OK`].
+    /// Make the next transaction depend on this key, and reply with [`OK`].
+    Watch(Key),
+    /// Forget any WATCH, and reply with [`OK`].
     Unwatch,
     /// Reply with [`OK`], and close the connection.
     Quit,
@@ -210,6 +212,26 @@ impl Client {
         })
     }
 
+    /// Checks that an `encoded` command of a MULTI will use no other key than the `watched` one. `db` is the database
+    /// that the transaction has selected so far, which a SELECT changes.
+    ///
+    /// # Errors
+    /// A rejection if the command names another key, or lists, flushes or renames keys.
+    pub fn check_watched(&self, watched: &Key, db: &mut Database, encoded: &[u8], now: WallTime) -> Result<(), Error> {
+        let Ok(Parsed::Complete { args, .. }) = Parser::with_inline_commands().parse(encoded, usize::MAX) else {
+            return Err(Error::SYNTAX);
+        };
+        let mut client = Client { db: *db, name: None, ..*self };
+        let id = CommandId::of(&args);
+        let is_allowed = match client.command(id, args, now) {
+            Ok(Command::Key(request, _) | Command::Query(request, _)) => request.key() == Some(watched),
+            Ok(Command::MultiKey(mut requests, _)) => requests.all(|request| request.key() == Some(watched)),
+            _ => !id.has_several_steps(),
+        };
+        *db = client.db;
+        if is_allowed { Ok(()) } else { Err(Error::unsupported("a transaction can use only the key that it watches")) }
+    }
+
     fn other_command(&mut self, name: &str, mut args: Args, now: WallTime) -> Result<Command, Error> {
         if name.contains('|') {
             args.next();
@@ -230,6 +252,13 @@ impl Client {
             "multi" => Command::Multi,
             "exec" => Command::Exec,
             "discard" => Command::Discard,
+            "watch" => {
+                let name = args.required()?;
+                if args.any(|other| other != name) {
+                    return Err(Error::several_watched_keys());
+                }
+                Command::Watch(self.db.key(name)?)
+            }
             "unwatch" => Command::Unwatch,
             "quit" => Command::Quit,
             _ => {

@@ -42,8 +42,8 @@ impl Error {
     pub const EXEC_WITHOUT_MULTI: Error = Error::fixed("ERR EXEC without MULTI");
     pub const DISCARD_WITHOUT_MULTI: Error = Error::fixed("ERR DISCARD without MULTI");
     pub const EXEC_ABORT: Error = Error::fixed("EXECABORT Transaction discarded because of previous errors.");
-    pub const EXEC_AFTER_WATCH: Error =
-        Error::fixed("EXECABORT Transaction discarded because its WATCH was rejected: use a script instead.");
+    pub const EXEC_AFTER_WATCH: Error = Error::fixed("EXECABORT Transaction discarded because its WATCH failed.");
+    pub const WATCH_INSIDE_MULTI: Error = Error::fixed("ERR WATCH inside MULTI is not allowed");
     pub(crate) const SYNTAX: Error = Error::fixed("ERR syntax error");
     pub(crate) const NOT_AN_INTEGER: Error = Error::fixed("ERR value is not an integer or out of range");
     pub(crate) const NOT_A_FLOAT: Error = Error::fixed("ERR value is not a valid float");
@@ -81,6 +81,11 @@ impl Error {
     /// Rejects something that Redis would do, because sloop lacks a feature or has a lower limit.
     pub fn unsupported(reason: impl fmt::Display) -> Error {
         Error::new(format!("{UNSUPPORTED}{reason}{SEE_MANUAL}"))
+    }
+
+    /// Rejects the WATCH of a second key.
+    pub fn several_watched_keys() -> Error {
+        Error::unsupported("a connection can watch only one key at a time")
     }
 
     /// Returns whether [`Error::unsupported`] has created this error.

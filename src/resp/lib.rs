@@ -46,7 +46,7 @@ pub use format::{Format, Gather};
 pub use parser::{Args, MAX_UNAUTHENTICATED_BYTES, Parsed, Parser};
 pub use program::ProgramRunner;
 pub use query::Query;
-pub use reply::{OK, Protocol, QUEUED, put_array, put_integer};
+pub use reply::{OK, Protocol, QUEUED, put_array, put_integer, put_null_array};
 pub use scripts::ScriptCache;
 pub use strings::Requests;
 pub use table::CommandId;

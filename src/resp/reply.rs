@@ -75,7 +75,8 @@ pub(crate) fn put_bulk_or_null(out: &mut BytesMut, protocol: Protocol, bytes: Op
     }
 }
 
-pub(crate) fn put_null_array(out: &mut BytesMut, protocol: Protocol) {
+/// Appends the null that takes the place of an array.
+pub fn put_null_array(out: &mut BytesMut, protocol: Protocol) {
     out.extend_from_slice(if protocol == Protocol::Resp2 { b"*-1\r\n" } else { b"_\r\n" });
 }
 

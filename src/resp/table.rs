@@ -40,6 +40,7 @@ const COMMANDS: &[(&str, isize, Kind)] = &[
     ("multi", 1, Kind::Other),
     ("exec", 1, Kind::Other),
     ("discard", 1, Kind::Other),
+    ("watch", -2, Kind::Other),
     ("setex", 4, Kind::Key(KeyCommand::SetEx(ExpiryOption::Ex))),
     ("psetex", 4, Kind::Key(KeyCommand::SetEx(ExpiryOption::Px))),
     ("setnx", 3, Kind::Key(KeyCommand::SetNx)),
@@ -154,6 +155,7 @@ impl CommandId {
     pub const MULTI: CommandId = CommandId(5);
     pub const EXEC: CommandId = CommandId(6);
     pub const DISCARD: CommandId = CommandId(7);
+    pub const WATCH: CommandId = CommandId(8);
 }
 
 impl CommandId {

@@ -135,8 +135,9 @@ fn ids_match_their_names() {
     for id in CommandId::all() {
         assert_eq!(CommandId::of(&args(&encode(&id.name().to_uppercase().replace('|', " ")))), id);
     }
-    let ids = [CommandId::AUTH, CommandId::HELLO, CommandId::MULTI, CommandId::EXEC, CommandId::DISCARD];
-    assert_eq!(ids.map(CommandId::name), ["auth", "hello", "multi", "exec", "discard"]);
+    let ids =
+        [CommandId::AUTH, CommandId::HELLO, CommandId::MULTI, CommandId::EXEC, CommandId::DISCARD, CommandId::WATCH];
+    assert_eq!(ids.map(CommandId::name), ["auth", "hello", "multi", "exec", "discard", "watch"]);
     assert_eq!(CommandId::of(&args(&encode("client|id x"))), CommandId::UNKNOWN);
 }
 

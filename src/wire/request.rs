@@ -13,7 +13,8 @@
 //! 0x09  ring      number u64, hash u64 (the layout that the client has, zeros for none)
 //! 0x0a  regions   the same, but the response includes the regions
 //! 0x0b  edit      key, options, flags u8 (1 return the previous value), operation, change
-//! 0x0d  group     key, options, operation, count u32, repeated: kind u8 (0x01, 0x02 or 0x0b), body; between nodes only
+//! 0x0d  group     key, options, if 32: watch, operation, count u32, repeated: kind u8 (0x01, 0x02 or 0x0b), body;
+//!                 between nodes only
 //!
 //! key       = length u16, bytes
 //! options   = quorum u8, flags u8 (1 strict, 2 retry, 4 staleness, 8 time to live, 16 expiry, 32 see above,
@@ -24,6 +25,7 @@
 //! change    = 0 u8 (touch), condition u8 | 1 u8 (add), amount i64
 //!           | 2 u8 (set), condition u8, flags u8 (1 keep the expiry), value | 3 u8 (delete)
 //!           | 4 u8 (program), effect u8, tenant u64, length u32, code; between nodes only
+//! watch     = 0 u8 (start) | 1 u8 (check), revision u64
 //! context   = length u32, bytes
 //! operation = length u16 (0 none), bytes
 //! value     = length u32, bytes
@@ -38,7 +40,7 @@ use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_REQUEST_FRAME_B
 use crate::limits::{MAX_BATCH_KEYS, MAX_GROUP_REQUESTS, MAX_KEY_BYTES, MAX_PAGE_KEYS};
 use crate::message::{
     Change, ClientRequest, Delete, Edit, Expiry, Get, Group, ListKeys, Program, ProgramEffect, Put, Request,
-    RequestOptions, SendTime, SetCondition, TouchCondition, WriteMode,
+    RequestOptions, SendTime, SetCondition, TouchCondition, Watch, WriteMode,
 };
 use crate::ring::Partition;
 use crate::ring_map::{get_layout_id, put_layout_id};
@@ -63,8 +65,9 @@ const STALENESS: u8 = 4;
 const TTL: u8 = 8;
 const EXPIRY: u8 = 16;
 const AFTER: u8 = 32;
-/// Only puts and deletes have this flag, and only gets have [`AFTER`].
+/// Only puts and deletes have this flag, only gets have [`AFTER`], and only groups have [`WATCH`].
 const AGE: u8 = 32;
+const WATCH: u8 = 32;
 const SEND_TIME: u8 = 64;
 const NAMES: u8 = 128;
 
@@ -167,7 +170,8 @@ pub fn request_bytes(request: &Request) -> usize {
         }
         Request::Group(group) => {
             let operation = 2 + group.operation.as_ref().map_or(0, |id| id.as_bytes().len());
-            key + options + operation + 4 + group.requests.iter().map(request_bytes).sum::<usize>()
+            let watch = group.watch.map_or(0, |watch| if watch == Watch::Start { 1 } else { 1 + 8 });
+            key + options + watch + operation + 4 + group.requests.iter().map(request_bytes).sum::<usize>()
         }
         Request::Siblings(_) => key,
         Request::ListKeys(keys) => {
@@ -214,7 +218,10 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
         Request::Group(group) => {
             out.put_u8(GROUP);
             put_key(out, &group.key);
-            put_options(out, group.options, 0);
+            put_options(out, group.options, flag(group.watch.is_some(), WATCH));
+            if let Some(watch) = group.watch {
+                put_watch(out, watch);
+            }
             put_operation(out, group.operation.as_ref());
             put_list(out, group.requests.iter(), put_request);
         }
@@ -298,12 +305,17 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
             change: get_change(from)?,
         }),
         SIBLINGS => Request::Siblings(from.key()?),
-        GROUP => Request::Group(Group {
-            key: from.key()?,
-            options: get_options(from, 0)?.0,
-            operation: from.operation()?,
-            requests: from.list("group", MAX_GROUP_REQUESTS, MIN_REQUEST_BYTES, get_grouped)?,
-        }),
+        GROUP => {
+            let key = from.key()?;
+            let (options, flags) = get_options(from, WATCH)?;
+            Request::Group(Group {
+                key,
+                options,
+                watch: if flags & WATCH == 0 { None } else { Some(get_watch(from)?) },
+                operation: from.operation()?,
+                requests: from.list("group", MAX_GROUP_REQUESTS, MIN_REQUEST_BYTES, get_grouped)?,
+            })
+        }
         KEYS => {
             let (partition, prefix, after, limit) = get_range(from)?;
             Request::ListKeys(ListKeys { partition, prefix, after, limit, options: get_options(from, 0)?.0 })
@@ -430,6 +442,24 @@ fn get_write_mode(from: &mut Reader) -> Result<WriteMode> {
         6 => Ok(WriteMode::WaitUntilAbsent),
         7 => Ok(WriteMode::RestoredSibling),
         tag => Err(unknown_tag("write mode", tag)),
+    }
+}
+
+fn put_watch(out: &mut BytesMut, watch: Watch) {
+    match watch {
+        Watch::Start => out.put_u8(0),
+        Watch::Check(revision) => {
+            out.put_u8(1);
+            out.put_u64_le(revision);
+        }
+    }
+}
+
+fn get_watch(from: &mut Reader) -> Result<Watch> {
+    match from.u8("watch")? {
+        0 => Ok(Watch::Start),
+        1 => Ok(Watch::Check(from.u64("revision")?)),
+        tag => Err(unknown_tag("watch", tag)),
     }
 }
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use metrics::Counter;
 use sloop_replication::codec::auth::{Secret, SecretId, sha256};
 use sloop_replication::io::tenant::Tenant;
-use sloop_wire::message::{Change, ProgramEffect, Put, Request, ServerError, WriteMode};
+use sloop_wire::message::{Change, ProgramEffect, Put, Request, ServerError, Watch, WriteMode};
 use sloop_wire::types::Key;
 
 /// The name under which requests without a valid access token appear in metrics and logs.
@@ -200,6 +200,13 @@ impl Access {
 
     fn check_restricted(&self, request: &Request) -> Result<(), ServerError> {
         if let Request::Group(group) = request {
+            if let Some(watch) = group.watch {
+                self.require(Permission::Read)?;
+                if watch == Watch::Start {
+                    self.require(Permission::Write)?;
+                }
+                self.require_prefix(group.key.as_bytes())?;
+            }
             return group.requests.iter().try_for_each(|request| self.check_restricted(request));
         }
         let may_write = request.program().map_or(request.is_write(), |program| program.effect != ProgramEffect::Read);

@@ -218,7 +218,7 @@ impl Registers {
             return edit;
         }
         let requests = vec![Request::Get(Get::new(key.clone())), edit];
-        Request::Group(Group { key, requests, operation: None, options: RequestOptions::default() })
+        Request::Group(Group::new(key, requests, None))
     }
 
     /// Returns one of the modes that make a write depend on the last revision that the client has seen.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition, parse_integer};
 pub use error::{ContextError, Precondition, ServerError, VersionLimit, describe_failed_write};
-pub use group::Group;
+pub use group::{Group, Watch};
 pub use linearizable::{OperationNumber, context_revision, revision_context};
 pub use program::{ApplyRequest, Interpreter, Program, ProgramEffect};
 pub use refusal::Refusal;
@@ -744,10 +744,11 @@ impl Request {
         if let Request::Group(group) = self { &group.requests } else { std::slice::from_ref(self) }
     }
 
-    /// Whether the request is or includes a PUT, a DELETE or an edit.
+    /// Whether the request is or includes a PUT, a DELETE or an edit, or starts a watch.
     #[inline]
     pub fn is_write(&self) -> bool {
         self.parts().iter().any(|part| matches!(part, Request::Put(_) | Request::Delete(_) | Request::Edit(_)))
+            || matches!(self, Request::Group(Group { watch: Some(Watch::Start), .. }))
     }
 
     /// Whether the request is a delete, or a program or group that can only read and delete.

@@ -35,6 +35,7 @@ mod redis_access;
 mod redis_differential;
 mod redis_programs;
 mod redis_rejections;
+mod redis_watch;
 mod regressions;
 mod settings;
 mod sim;

@@ -67,6 +67,7 @@ impl<T: Read + Write> RedisClient<T> {
         match line.split_at(1) {
             ("+", text) => text.to_owned(),
             ("$", "-1") => "nil".to_owned(),
+            ("*", "-1") => line.to_owned(),
             ("$", length) => {
                 let mut bytes = vec![0; length.parse::<usize>().unwrap() + 2];
                 self.0.read_exact(&mut bytes).unwrap();
@@ -153,7 +154,7 @@ fn multi_runs_queued_commands_only_on_exec() {
         ("DISCARD", "OK"),
         ("MULTI", "OK"),
         ("DEL a", "QUEUED"),
-        ("WATCH a", "-UNSUPPORTED .."),
+        ("SADD a b", "-UNSUPPORTED .."),
         ("EXEC", "-EXECABORT .."),
         ("MULTI", "OK"),
         ("EXEC", "[]"),

@@ -193,6 +193,29 @@ const TEMPLATES: &[&str] = &[
     "DISCARD",
 ];
 
+/// The commands between WATCH and MULTI. None computes the value that its key already has, which only Redis would count
+/// as a change.
+const WHILE_WATCHING: &[&str] = &[
+    "GET key",
+    "SET key value",
+    "SET key value NX",
+    "SET key value XX",
+    "DEL key",
+    "DEL key",
+    "GETDEL key",
+    "INCR key",
+    "EXPIRE key ex",
+    "PERSIST key",
+    "HSETNX key field value",
+    "HDEL key field",
+    "ZADD key score field",
+    "ZREM key field",
+    "WATCH key",
+    "UNWATCH",
+    "EXEC",
+    "DISCARD",
+];
+
 struct Generator {
     rng: Rng,
     /// When the test started, in seconds since 1970.
@@ -200,6 +223,8 @@ struct Generator {
     /// The number of the last relative expiry.
     ttl_number: i64,
     is_before_7_2: bool,
+    /// The key of all commands, during a transaction that watches it.
+    only_key: Option<&'static str>,
 }
 
 impl Generator {
@@ -236,6 +261,7 @@ impl Generator {
                 "set-option" => &["NX", "XX", "GET", "GET", "KEEPTTL", "getex-option", "getex-option"],
                 "getex-option" => &["EX ex", "PX px", "EXAT exat", "PXAT pxat", "PERSIST"],
                 "condition" => &["NX", "XX", "GT", "LT"],
+                "zset" if self.only_key.is_some() => &["key"],
                 "zset" => &["z", "z", "z", "key"],
                 "zadd-option" => &["NX", "XX", "GT", "LT", "CH", "INCR"],
                 "range-option" => &["WITHSCORES", "WITHSCORES", "REV", "LIMIT rank rank", "LIMIT 1 2"],
@@ -254,7 +280,7 @@ impl Generator {
 
     fn argument(&mut self, word: &str) -> String {
         match word {
-            "key" => self.pick(&KEYS).to_owned(),
+            "key" => self.only_key.unwrap_or_else(|| self.pick(&KEYS)).to_owned(),
             "field" => self.pick(&["a", "b", "1", "", "?"]).to_owned(),
             "script" => self.pick(&SCRIPTS).to_owned(),
             "number" => self.pick(&NUMBERS).to_owned(),
@@ -266,6 +292,33 @@ impl Generator {
             _ if self.one_in(4) => word.to_lowercase(),
             _ => word.to_owned(),
         }
+    }
+
+    /// Returns a WATCH, commands that may change its key, and a transaction of random commands on that key.
+    fn watched_transaction(&mut self) -> Vec<Vec<String>> {
+        let key = self.pick(&["a", "b", "z"]);
+        // Redis keeps an expired key until a command looks at it.
+        let mut templates = vec!["EXISTS key", "WATCH key"];
+        for _ in 0..self.rng.below(3) {
+            templates.push(self.pick(WHILE_WATCHING));
+        }
+        templates.push("MULTI");
+        for _ in 0..self.rng.below(5) {
+            let template = self.pick(TEMPLATES);
+            if template.split(' ').any(|word| ["key", "keys", "zset"].contains(&word)) && !template.contains("RANK") {
+                templates.push(template);
+            }
+        }
+        templates.push(self.pick(&["PING", "PING", "UNWATCH", "WATCH key", "GET"]));
+        templates.push(self.pick(&["EXEC", "EXEC", "EXEC", "DISCARD"]));
+        templates.push("TYPE key");
+        self.only_key = Some(key);
+        let mut commands = vec![Vec::new(); templates.len()];
+        for (template, args) in templates.iter().zip(&mut commands) {
+            self.expand(template, args);
+        }
+        self.only_key = None;
+        commands
     }
 
     /// Returns a pipeline of commands, which ends outside a MULTI.
@@ -289,6 +342,9 @@ impl Generator {
             }
         }
         commands.push(strings(&["EXEC"]));
+        for _ in 0..3 {
+            commands.extend(self.watched_transaction());
+        }
         commands.push(strings(&["RENAME", self.pick(&KEYS), self.pick(&KEYS)]));
         // Redis counts an expired key until a command looks at it.
         commands.push(strings(&[&["EXISTS"], &KEYS[..]].concat()));
@@ -399,7 +455,7 @@ impl Connection {
                 self.0.by_ref().take(len as u64 + 2).read_to_end(&mut bytes).unwrap();
                 Reply::Bulk(bytes.escape_ascii().to_string())
             }
-            ("*", Ok(len)) => Reply::Aggregate(line, (0..len).map(|_| self.read()).collect()),
+            ("*", Ok(len @ 0..)) => Reply::Aggregate(line, (0..len).map(|_| self.read()).collect()),
             ("%", Ok(len)) => Reply::Aggregate(line, (0..2 * len).map(|_| self.read()).collect()),
             _ => Reply::Line(line),
         }
@@ -435,7 +491,7 @@ fn random_commands_get_the_replies_of_redis() {
     let (mut redis, mut sloop) = (Connection::open(redis_addr), Connection::open(node.redis()));
     #[expect(clippy::disallowed_methods, reason = "absolute expiry times have to be in the future")]
     let start = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().cast_signed();
-    let mut generator = Generator { rng: seeded_rng(), start, ttl_number: 0, is_before_7_2: false };
+    let mut generator = Generator { rng: seeded_rng(), start, ttl_number: 0, is_before_7_2: false, only_key: None };
     let info = redis.run(&[strings(&["INFO", "server"])], &generator);
     generator.is_before_7_2 = matches!(&info[0], Reply::Bulk(text) if text.contains("redis_version:7.0."));
     let mut sent = 0;

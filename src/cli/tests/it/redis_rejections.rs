@@ -174,10 +174,10 @@ fn transaction_does_not_run_after_a_rejected_watch() {
         (&["MULTI", "WATCH k", "DISCARD", "MULTI"], true),
     ];
     for (commands, runs) in cases {
-        client.check(&[("SET k 1", "OK"), ("WATCH k", "-UNSUPPORTED .."), ("SET k 2", "OK")]);
+        client.check(&[("SET k 1", "OK"), ("WATCH k other", "-UNSUPPORTED .."), ("SET k 2", "OK")]);
         client.pipeline(commands);
         let (reply, value) = if runs { ("[OK]", "3") } else { ("-EXECABORT ..", "2") };
         client.check(&[("SET k 3", "QUEUED"), ("EXEC", reply), ("GET k", value)]);
     }
-    assert_eq!([rejected(&node, "watch"), node.metric(REJECTED)], [8.0; 2]);
+    assert_eq!([rejected(&node, "watch"), node.metric(REJECTED)], [7.0; 2]);
 }

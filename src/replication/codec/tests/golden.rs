@@ -11,7 +11,7 @@ use sloop_wire::handshake::{ConnectionKind, Features, HandshakeReply, Limits, SU
 use sloop_wire::message::{
     Change, ContextError, Delete, Edit, EditError, EditResult, Expiry, Group, ListKeys, NodeInfo, OperationNumber,
     Page, Precondition, RingMap, RingNode, SendTime, SetCondition, TouchCondition, VersionInfo, VersionLimit,
-    VersionList, WriteResult,
+    VersionList, Watch, WriteResult,
 };
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
@@ -471,6 +471,10 @@ fn replacement() -> Replacement {
     Replacement { operation: operation().hash(), logical_time: 3, by: dot(0xb, 1) }
 }
 
+fn forward_group(requests: Vec<Request>, watch: Option<Watch>) -> PeerRequest {
+    PeerRequest::Forward(Box::new(Request::Group(Group::new(key("=k"), requests, watch))))
+}
+
 fn peer_requests() -> Vec<Sample> {
     let merge = |hint_for, replaced: &[Replacement]| {
         let merge = Merge::new(&key("cart:17"), &Arc::new(two_versions()), hint_for);
@@ -530,15 +534,9 @@ fn peer_requests() -> Vec<Sample> {
         ("fetch", fetch(None, None)),
         ("fetch-known", fetch(Some(0x1234), None)),
         ("fetch-operation", fetch(Some(0x1234), Some(operation().hash()))),
-        (
-            "forward-group",
-            PeerRequest::Forward(Box::new(Request::Group(Group {
-                key: key("=k"),
-                requests: vec![Request::Get(Get::new(key("=k")))],
-                operation: None,
-                options: RequestOptions::default(),
-            }))),
-        ),
+        ("forward-group", forward_group(vec![Request::Get(Get::new(key("=k")))], None)),
+        ("forward-watch-start", forward_group(vec![], Some(Watch::Start))),
+        ("forward-watch-check", forward_group(vec![Request::Get(Get::new(key("=k")))], Some(Watch::Check(7)))),
         ("forward", PeerRequest::Forward(Box::new(get))),
         ("list", PeerRequest::List(Box::new(list))),
         ("compare", compare(TreeLevel::Root)),

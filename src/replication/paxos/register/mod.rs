@@ -14,9 +14,9 @@ use sloop_wire::codec::Reader;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::limits::MAX_OPERATION_LEAD;
 use sloop_wire::message::{
-    Change, Delete, Edit, EditError, EditResult, Interpreter, OperationNumber, Outcome, Precondition, Program, Put,
-    QuorumReport, ReadResult, Reply, Request, RequestOptions, ServerError, SetCondition, Sibling, WriteMode,
-    WriteResult, revision_context, write_digest,
+    Change, Delete, Edit, EditError, EditResult, Group, Interpreter, OperationNumber, Outcome, Precondition, Program,
+    Put, QuorumReport, ReadResult, Reply, Request, RequestOptions, ServerError, SetCondition, Sibling, Watch,
+    WriteMode, WriteResult, revision_context, write_digest,
 };
 use sloop_wire::response::{get_outcome, outcome_bytes, put_outcome};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
@@ -47,6 +47,8 @@ pub(crate) struct Batch<'a> {
     expires_at: Option<WallTime>,
     now: WallTime,
     is_changed: bool,
+    /// Whether the batch has started from a register, rather than from the floor.
+    is_stored: bool,
     /// Whether a request has asked for a TTL.
     pub(super) has_ttl_request: bool,
     /// The revision, and the size of the value in bytes, that the batch started with.
@@ -76,6 +78,7 @@ impl<'a> Batch<'a> {
             expires_at: None,
             now,
             is_changed: false,
+            is_stored: newest.is_some(),
             has_ttl_request: false,
             base: (floor.revision, 0),
             is_disk_full: false,
@@ -170,6 +173,13 @@ impl<'a> Batch<'a> {
         result.decided_at = self.now;
         match request {
             Request::Get(get) => return Ok(Reply::Read(self.read(&get.key))),
+            Request::Group(Group { watch: Some(Watch::Start), .. }) => return Ok(self.start_watch()),
+            Request::Group(Group { key, watch: Some(Watch::Check(revision)), .. })
+                if *revision != self.register.revision =>
+            {
+                let context = revision_context(key, self.visible_revision());
+                return Err(ServerError::PreconditionFailed { precondition: Precondition::Unchanged, context });
+            }
             Request::Group(group) => return self.execute_group(&group.requests, result),
             Request::Put(Put { key, value, mode, options, .. }) => {
                 result.verdict = self.put(mode.expected_revision(key)?, Some(value), options);
@@ -223,6 +233,16 @@ impl<'a> Batch<'a> {
             evict_results(&mut register, self.now, steady_for);
         }
         register.into_versions(counter, self.value, self.written_at, self.expires_at)
+    }
+
+    /// Returns the revision of the last write. The floor cannot stand in for it, because it differs between replicas
+    /// and rises whenever another key is collected. Once the key has a revision of its own, every later write exceeds
+    /// it, and so does the floor that replaces such a write.
+    fn start_watch(&mut self) -> Reply {
+        if !self.is_stored && !self.is_changed {
+            self.write(None, None);
+        }
+        Reply::Edit(EditResult { revision: self.register.revision, ..EditResult::default() })
     }
 
     /// Returns the revision that clients see, which is 0 without a value.

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use sloop_wire::message::{ApplyRequest, Change, Expiry, Get, Group, ProgramEffect, SetCondition, TouchCondition};
+use sloop_wire::message::{ApplyRequest, Change, Expiry, Get, ProgramEffect, SetCondition, TouchCondition};
 
 use super::*;
 use crate::causality::encoding::{decode_versions, encode_versions};
@@ -127,7 +127,7 @@ fn uncertainty_about_the_time_rejects_all_of_a_request() {
     k.run(&put(1, 1, "a", WriteMode::Blind)).unwrap();
     let touch = expiring(Request::Edit(Edit::new(key(), Change::Touch(TouchCondition::Always))), Expiry::After(1_000));
     let requests = vec![Request::Edit(Edit::new(key(), Change::Delete)), touch];
-    let group = Group { key: key(), requests, operation: None, options: RequestOptions::default() };
+    let group = Group::new(key(), requests, None);
     let maybe_expired = expiring(put(2, 1, "b", WriteMode::Blind), Expiry::At(START.offset_by(-1_000)));
     for request in [numbered(Request::Group(group), 2, 1), maybe_expired] {
         let mut batch = k.batch();
@@ -154,7 +154,7 @@ fn retried_group_is_not_applied_again() {
         let mut register = TestKey::new();
         register.run(&put(1, 1, &token, WriteMode::Blind)).unwrap();
         let requests = vec![Request::Get(Get::new(key())), Request::Edit(Edit::new(key(), Change::Delete))];
-        let group = Group { key: key(), requests, operation: None, options: RequestOptions::default() };
+        let group = Group::new(key(), requests, None);
         let redeem = numbered(Request::Group(group), 2, 1);
         let first = register.run(&redeem);
         assert_eq!(register.get().0, None);
@@ -162,6 +162,71 @@ fn retried_group_is_not_applied_again() {
         assert_eq!(register.run(&retry(&redeem)), if is_stored { first } else { Err(ServerError::ResultLost) });
         assert_eq!(register.get().0, Some(value("next")));
     }
+}
+
+/// Starts a watch, and returns the transaction that then adds 1.
+fn watch(k: &mut TestKey, writer: u64) -> Request {
+    let group = |requests, watch, number| {
+        numbered(Request::Group(Group::new(key(), requests, Some(watch))), writer, micros(START) + number)
+    };
+    let revision = revision(k.run(&group(vec![], Watch::Start, 1)));
+    group(vec![Request::Edit(Edit::new(key(), Change::Add(1)))], Watch::Check(revision), 2)
+}
+
+fn is_conflict(outcome: &Outcome) -> bool {
+    matches!(outcome, Err(ServerError::PreconditionFailed { .. }))
+}
+
+#[test]
+fn only_the_first_of_two_watchers_commits() {
+    let mut k = TestKey::new();
+    for (writer, sum) in [(1, "1"), (3, "2")] {
+        let [first, second] = [writer, writer + 1].map(|writer| watch(&mut k, writer));
+        let committed = k.run(&first);
+        assert!(committed.is_ok() && is_conflict(&k.run(&second)));
+        assert_eq!(k.run(&retry(&first)), committed, "a retry is not in conflict with its first attempt");
+        assert!(is_conflict(&k.run(&retry(&second))));
+        assert_eq!(k.get().0, Some(value(sum)));
+    }
+}
+
+#[test]
+fn watch_notices_a_key_that_came_and_went() {
+    for (is_collected, seconds) in [(false, 1), (true, 1), (false, -10), (true, -10)] {
+        let mut k = TestKey::new();
+        k.floor.revision = micros(START) + 2;
+        let transaction = watch(&mut k, 1);
+        // The next proposer has another floor, from which the two writes would lead to the first one's.
+        k.floor.revision = micros(START);
+        k.sleep(seconds);
+        k.run(&put(2, 1, "a", WriteMode::Blind)).unwrap();
+        k.run(&delete(2, 2, WriteMode::Blind)).unwrap();
+        if is_collected {
+            k.collect();
+        }
+        assert!(is_conflict(&k.run(&transaction)), "{is_collected}, {seconds}");
+        assert_eq!(k.get().0, None);
+    }
+}
+
+#[test]
+fn watch_of_an_absent_key_ignores_the_collection_of_others() {
+    let mut k = TestKey::new();
+    let transaction = watch(&mut k, 1);
+    k.floor.revision = micros(START) + 1_000;
+    k.run(&transaction).unwrap();
+}
+
+#[test]
+fn watch_notices_only_a_later_expiry() {
+    let mut k = TestKey::new();
+    k.run(&expiring(put(1, 1, "5", WriteMode::Blind), Expiry::After(1_000))).unwrap();
+    let before = watch(&mut k, 2);
+    k.sleep(1);
+    assert!(is_conflict(&k.batch().apply(&before)));
+    let after = watch(&mut k, 3);
+    k.run(&after).unwrap();
+    assert_eq!(k.get().0, Some(value("1")));
 }
 
 #[test]

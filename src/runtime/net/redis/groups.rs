@@ -9,7 +9,7 @@ use std::mem;
 use sloop_resp::Error;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::limits::MAX_GROUP_REQUESTS;
-use sloop_wire::message::{Group, Outcome, Reply, Request, RequestOptions, ServerError};
+use sloop_wire::message::{Group, Outcome, Reply, Request, ServerError};
 use sloop_wire::request::request_bytes;
 use sloop_wire::types::Key;
 
@@ -90,7 +90,15 @@ impl Groups {
             return Err(key.clone());
         }
         self.planned_bytes -= memory_of(&requests);
-        Ok(Request::Group(Group { key: key.clone(), requests, operation: None, options: RequestOptions::default() }))
+        Ok(Request::Group(Group::new(key.clone(), requests, None)))
+    }
+
+    /// Stores the outcome of a group that was sent ahead of its commands, which have yet to reach all of its requests.
+    pub(super) fn on_early_outcome(&mut self, group: &Group, outcome: Outcome) {
+        if !group.requests.is_empty() {
+            self.planned.insert(group.key.clone(), Planned { requests: Vec::new(), remaining: group.requests.len() });
+            self.on_outcome(group, outcome);
+        }
     }
 
     /// Stores the outcome of a group. If it has failed, each of its requests has. So has one whose value does not fit.

@@ -19,6 +19,7 @@ mod steps;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod watch;
 
 pub use self::session::{Context, Next, Session};
 pub use self::steps::{Attempt, MAX_HELD_BYTES};

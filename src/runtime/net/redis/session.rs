@@ -9,16 +9,20 @@ use std::time::Duration;
 use bytes::{Buf, BytesMut};
 use sloop_replication::ids::ClusterVersion;
 use sloop_replication::io::tenant::Tenant;
-use sloop_resp::{Args, Client, Command, CommandId, Error, OK, Parsed, Parser, Pattern, QUEUED, Requests, credentials};
+use sloop_resp::{
+    Args, Client, Command, CommandId, Database, Error, OK, Parsed, Parser, Pattern, QUEUED, Requests, credentials,
+};
 use sloop_wire::frame::MAX_REQUEST_FRAME_BYTES;
-use sloop_wire::message::{Change, Edit, Outcome, Refusal, Request, ServerError};
+use sloop_wire::limits::MAX_GROUP_REQUESTS;
+use sloop_wire::message::{Change, Edit, Group, Outcome, Refusal, Request, ServerError, Watch};
 use sloop_wire::ring::Ring;
-use sloop_wire::types::{Instant, WallTime};
+use sloop_wire::types::{Instant, Key, WallTime};
 
 use super::listing::{Goal, Listing};
 use super::rename::Rename;
 use super::shared::{Counters, with_scripts};
 use super::steps::{Attempt, Steps, Target};
+use super::watch::Watched;
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::auth::{Access, Authenticator, Permission, TokenHash};
 
@@ -85,8 +89,6 @@ pub struct Session {
     /// A lower bound on the size of the incomplete command.
     partial_bytes: Option<usize>,
     multi: Option<Multi>,
-    /// Whether a WATCH has been rejected, so that the next transaction would run without its precondition.
-    has_rejected_watch: bool,
     /// The rest of the commands of an EXEC. They run like any others, because their replies form its array.
     exec_queue: BytesMut,
     /// The cluster time at which that EXEC was planned. Its commands must translate into the same requests again.
@@ -107,6 +109,10 @@ struct Multi {
     commands: BytesMut,
     count: usize,
     first_on_keys: Option<CommandId>,
+    /// The key that the transaction depends on, and the revision that it must still have.
+    watched: Option<(Key, u64)>,
+    /// If there is such a key, the database that the next command will use.
+    db: Database,
     /// The reply to EXEC, if the transaction has been aborted.
     error: Option<Error>,
     started_at: Instant,
@@ -124,7 +130,6 @@ impl Session {
             parser: Parser::default(),
             partial_bytes: None,
             multi: None,
-            has_rejected_watch: false,
             exec_queue: BytesMut::new(),
             exec_time: None,
             requests: None,
@@ -211,6 +216,10 @@ impl Session {
             }
             return Next::Continue;
         }
+        if mem::take(&mut self.steps.has_failed_exec) {
+            self.exec_time = None;
+            self.exec_queue = BytesMut::new();
+        }
         if !self.exec_queue.is_empty() {
             let mut exec_queue = mem::take(&mut self.exec_queue);
             let next = self.read_command(cx, &mut exec_queue, out);
@@ -260,15 +269,16 @@ impl Session {
         };
         let id = CommandId::of(&args);
         self.steps.command = id.label(&args);
-        self.has_rejected_watch |= self.steps.command == "watch" && self.multi.is_none();
-        let ends_queue = matches!(id, CommandId::EXEC | CommandId::DISCARD | CommandId::MULTI | CommandId::QUIT);
+        let is_immediate =
+            matches!(id, CommandId::EXEC | CommandId::DISCARD | CommandId::MULTI | CommandId::WATCH | CommandId::QUIT);
         let result = match &mut self.multi {
             _ if args.len() == 0 => Ok(Next::Continue),
             _ if id.is_script() && self.exec_time.is_none() => self.on_script(cx, out, id, args, &input[..bytes]),
-            Some(multi) if !ends_queue || id.check(&args).is_err() => {
+            Some(multi) if !is_immediate || id.check(&args).is_err() => {
                 let checked = self.client.check_queued(id, args, cx.cluster_time);
-                multi.push(cx, id, checked, &input[..bytes]).map(|()| self.reply(out, QUEUED))
+                multi.push(cx, &self.client, id, checked, &input[..bytes]).map(|()| self.reply(out, QUEUED))
             }
+            Some(_) if id == CommandId::WATCH => Err(Error::WATCH_INSIDE_MULTI),
             // Earlier commands must complete with the old token and protocol version.
             _ if matches!(id, CommandId::AUTH | CommandId::HELLO) && !self.steps.is_empty() => {
                 self.has_barrier = true;
@@ -283,6 +293,9 @@ impl Session {
             input.advance(bytes);
         }
         result.unwrap_or_else(|error| {
+            if id == CommandId::WATCH && self.multi.is_none() {
+                self.steps.watched = Watched::Failed;
+            }
             self.steps.push_reply(out, |out| error.put(out));
             Next::Continue
         })
@@ -305,7 +318,7 @@ impl Session {
         if let Some(multi) = &mut self.multi {
             let checked = checked.and_then(|()| self.client.check_queued(id, args, cx.cluster_time));
             return multi
-                .push(cx, id, checked, resolved.as_deref().unwrap_or(encoded))
+                .push(cx, &self.client, id, checked, resolved.as_deref().unwrap_or(encoded))
                 .map(|()| self.reply(out, QUEUED));
         }
         checked?;
@@ -363,8 +376,13 @@ impl Session {
             Command::Flush(patterns) => self.list(cx, Goal::Delete, patterns),
             Command::Multi if self.multi.is_some() => return Err(Error::NESTED_MULTI),
             Command::Multi => {
-                let error = mem::take(&mut self.has_rejected_watch).then_some(Error::EXEC_AFTER_WATCH);
-                self.multi = Some(Multi { started_at: cx.now, error, ..Multi::default() });
+                let mut multi = Multi { started_at: cx.now, db: self.client.db, ..Multi::default() };
+                match mem::take(&mut self.steps.watched) {
+                    Watched::Nothing => {}
+                    Watched::Key(key, revision) => multi.watched = Some((key, revision)),
+                    Watched::Failed => multi.abort(Error::EXEC_AFTER_WATCH),
+                }
+                self.multi = Some(multi);
                 self.reply(out, OK);
             }
             Command::Exec => {
@@ -373,20 +391,31 @@ impl Session {
                     return Err(error);
                 }
                 let requests = || self.client.requests_of(&multi.commands, cx.cluster_time);
-                check_access(cx, requests())
-                    .and_then(|()| self.steps.groups.plan(requests))
-                    .map_err(Error::abort_exec)?;
+                check_access(cx, requests()).map_err(Error::abort_exec)?;
+                if let Some((key, revision)) = multi.watched {
+                    let requests: Vec<Request> = requests().take(MAX_GROUP_REQUESTS + 1).collect();
+                    if requests.len() > MAX_GROUP_REQUESTS {
+                        let reason = format!("a transaction can use its key at most {MAX_GROUP_REQUESTS} times");
+                        return Err(Error::unsupported(reason).abort_exec());
+                    }
+                    let group = Group::new(key, requests, Some(Watch::Check(revision)));
+                    self.steps.push_request(Request::Group(group), Target::Exec(multi.count));
+                    self.has_barrier = true;
+                } else {
+                    self.steps.groups.plan(requests).map_err(Error::abort_exec)?;
+                    self.steps.push_exec(multi.count);
+                    self.steps.put_replies(out, self.client.protocol, cx.cluster_time);
+                }
                 self.exec_time = Some(cx.cluster_time);
-                self.steps.push_exec(multi.count);
-                self.steps.put_replies(out, self.client.protocol, cx.cluster_time);
                 self.exec_queue = multi.commands;
             }
             Command::Discard => {
                 self.multi.take().ok_or(Error::DISCARD_WITHOUT_MULTI)?;
                 self.reply(out, OK);
             }
+            Command::Watch(key) => self.watch(cx, out, key)?,
             Command::Unwatch => {
-                self.has_rejected_watch = false;
+                self.steps.watched = Watched::Nothing;
                 self.reply(out, OK);
             }
             Command::Quit => {
@@ -395,6 +424,23 @@ impl Session {
             }
         }
         Ok(next)
+    }
+
+    fn watch(&mut self, cx: Context, out: &mut BytesMut, key: Key) -> Result<(), Error> {
+        if cx.cluster_version < ClusterVersion::THIRD {
+            return Err(Error::unsupported(
+                "WATCH needs cluster version 3, so upgrade all nodes and run `sloop cluster finalize-upgrade`",
+            ));
+        }
+        match &self.steps.watched {
+            Watched::Nothing => {
+                self.steps.push_request(Request::Group(Group::new(key, Vec::new(), Some(Watch::Start))), Target::Watch);
+                self.has_barrier = true;
+            }
+            Watched::Key(watched, _) if *watched != key => return Err(Error::several_watched_keys()),
+            Watched::Key(..) | Watched::Failed => _ = self.reply(out, OK),
+        }
+        Ok(())
     }
 
     fn on_wrong_password(&mut self, cx: Context, out: &mut BytesMut) -> Next {
@@ -483,14 +529,24 @@ impl Multi {
 
     /// Queues an `encoded` command that has been `checked`. If it is rejected, EXEC will fail. Limits are checked here
     /// where possible, because phpredis does not report an error that replaces the array of an EXEC.
-    fn push(&mut self, cx: Context, id: CommandId, checked: Result<(), Error>, encoded: &[u8]) -> Result<(), Error> {
+    fn push(
+        &mut self,
+        cx: Context,
+        client: &Client,
+        id: CommandId,
+        checked: Result<(), Error>,
+        encoded: &[u8],
+    ) -> Result<(), Error> {
         let bytes = self.commands.len() + encoded.len();
         let result = if bytes > MAX_REQUEST_FRAME_BYTES {
             Err(Error::unsupported(format!("MULTI can queue at most {MAX_REQUEST_FRAME_BYTES} bytes")))
         } else if cx.is_throttled && bytes > MAX_THROTTLED_QUEUE_BYTES {
             Err(Error::from_server(&cx.metrics.record_refusal(Refusal::RequestMemory), false))
         } else {
-            checked.and_then(|()| self.check_atomic(id))
+            checked.and_then(|()| match &self.watched {
+                Some((key, _)) => client.check_watched(key, &mut self.db, encoded, cx.cluster_time),
+                None => self.check_atomic(id),
+            })
         };
         if result.is_err() {
             self.abort(Error::EXEC_ABORT);

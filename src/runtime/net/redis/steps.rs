@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sloop_resp::{CommandId, Error, Format, Gather, Protocol, Query};
+use sloop_resp::{CommandId, Error, Format, Gather, Protocol, Query, put_null_array};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::limits::{DEFAULT_TIMEOUT, RETRY_AFTER};
-use sloop_wire::message::{Edit, Outcome, Refusal, Request, ServerError};
+use sloop_wire::message::{Edit, Group, Outcome, Refusal, Request, ServerError};
 use sloop_wire::request::request_bytes;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, WallTime};
@@ -17,6 +17,7 @@ use super::listing::Listing;
 use super::pipeline::Pipeline;
 use super::rename::Rename;
 use super::transaction::Transaction;
+use super::watch::Watched;
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::MAX_CLIENT_REQUESTS;
 use crate::net::batch::{key_bytes, value_bytes};
@@ -58,6 +59,10 @@ pub(super) enum Target {
     Gather(usize),
     /// To [`Steps::listing`], as a page of this partition or else as the outcome for one key.
     Listing(Option<Partition>),
+    /// To [`Steps::watched`].
+    Watch,
+    /// It decides whether the EXEC of a watched key runs its commands, of which there are this many.
+    Exec(usize),
 }
 
 impl Target {
@@ -109,6 +114,9 @@ pub(super) struct Steps {
     is_cut_off: bool,
     /// Whether the session has yet to close the connection for that reason.
     pub(super) must_close: bool,
+    pub(super) watched: Watched,
+    /// Whether the EXEC of a watched key has failed, until the session has dropped its commands.
+    pub(super) has_failed_exec: bool,
 }
 
 impl Steps {
@@ -205,8 +213,11 @@ impl Steps {
             unreachable!("only requests run");
         };
         let started_at = *started_at.get_or_insert(now);
-        // One hedged read serves a whole group of reads.
-        let request = if request.is_write() { request.clone() } else { request.parts()[0].clone() };
+        let request = match &*request {
+            // One hedged read serves a whole group of reads.
+            Request::Group(Group { requests, watch: None, .. }) if !request.is_write() => requests[0].clone(),
+            _ => request.clone(),
+        };
         Some(Attempt { position, request, started_at })
     }
 
@@ -260,11 +271,18 @@ impl Steps {
                     {
                         transaction.on_write(&outcome);
                     }
-                    if let Request::Group(group) = &request {
-                        self.groups.on_outcome(group, outcome);
-                        self.deliver_grouped(out, protocol, now, target, &group.key);
-                    } else {
-                        self.deliver(out, protocol, now, target, outcome);
+                    match (&request, target) {
+                        (Request::Group(group), Target::Watch) => {
+                            self.watched = Watched::from_outcome(out, &group.key, outcome);
+                        }
+                        (Request::Group(group), Target::Exec(count)) => {
+                            self.deliver_exec(out, protocol, group, count, outcome);
+                        }
+                        (Request::Group(group), target) => {
+                            self.groups.on_outcome(group, outcome);
+                            self.deliver_grouped(out, protocol, now, target, &group.key);
+                        }
+                        (_, target) => self.deliver(out, protocol, now, target, outcome),
                     }
                 }
                 Step::Grouped(key, target) => self.deliver_grouped(out, protocol, now, target, &key),
@@ -311,6 +329,26 @@ impl Steps {
         }
     }
 
+    /// Starts the reply to the EXEC of a watched key. An error replaces the whole array, because clients take any array
+    /// to mean that the transaction has committed.
+    fn deliver_exec(&mut self, out: &mut BytesMut, protocol: Protocol, group: &Group, count: usize, outcome: Outcome) {
+        self.has_failed_exec = outcome.is_err();
+        match outcome {
+            Ok(_) => {
+                let transaction = self.transaction.insert(Transaction::new(count));
+                if group.requests.iter().any(Request::is_write) {
+                    transaction.on_write(&outcome);
+                }
+                self.groups.on_early_outcome(group, outcome);
+            }
+            Err(ServerError::PreconditionFailed { .. }) => put_null_array(out, protocol),
+            Err(error) if error.may_have_written() && group.requests.iter().any(Request::is_write) => {
+                Error::from_server(&error, true).put(out);
+            }
+            Err(error) => Error::from_server(&error, false).abort_exec().put(out),
+        }
+    }
+
     /// Delivers the next outcome of a key's group. If that group may have written, not even its reads say TRYAGAIN.
     fn deliver_grouped(&mut self, out: &mut BytesMut, protocol: Protocol, now: WallTime, target: Target, key: &Key) {
         match (self.groups.next_outcome(key), target) {
@@ -332,6 +370,7 @@ impl Steps {
             Target::Listing(page) => {
                 self.listing.as_mut().expect("a listing outlives its steps").on_outcome(page, outcome)
             }
+            Target::Watch | Target::Exec(_) => unreachable!("their requests are groups of their own"),
         }
     }
 

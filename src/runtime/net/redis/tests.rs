@@ -93,6 +93,60 @@ fn sorted_sets_wait_for_the_cluster_version() {
 }
 
 #[test]
+fn watch_waits_for_the_cluster_version() {
+    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
+    let cx = Context { cluster_version: ClusterVersion::SECOND, ..context(&metrics) };
+    let (mut session, mut out) = (session(), BytesMut::new());
+    let mut input = redis_commands(&["WATCH app:a", "MULTI", "DEL app:a", "EXEC"]);
+    while let Next::Continue = session.advance(cx, &mut input, &mut out) {}
+    let replies = String::from_utf8(out.to_vec()).unwrap();
+    assert!(replies.contains("finalize-upgrade") && replies.contains("-EXECABORT ") && session.is_idle(), "{replies}");
+}
+
+#[test]
+fn watch_needs_both_permissions_for_its_key() {
+    for (permissions, key, is_allowed) in
+        [("read,write", "app:a", true), ("read,write", "b", false), ("read", "app:a", false), ("write", "app:a", false)]
+    {
+        let authenticator = Authenticator::new([grant("app", permissions, &["=db0/app:"])], None, |_| Counter::noop());
+        let access = authenticator.authenticate(&TokenHash::of(b"app")).unwrap();
+        let mut session = session();
+        run(&mut session, &[&format!("WATCH {key}")], false);
+        assert_eq!(access.check(&session.start(START, 0).unwrap().request).is_ok(), is_allowed, "{permissions} {key}");
+    }
+}
+
+#[test]
+fn transaction_does_not_run_after_a_watch_without_a_majority() {
+    let mut session = session();
+    run(&mut session, &["WATCH app:a"], false);
+    let (_, reply) = complete(&mut session, Err(ServerError::QuorumNotMet { needed: 2, got: 1 }));
+    assert!(reply.starts_with("-TRYAGAIN "), "{reply}");
+    let (replies, _) = run(&mut session, &["WATCH app:a", "MULTI", "DEL app:a", "EXEC"], false);
+    assert!(replies.contains("-EXECABORT ") && session.is_idle(), "{replies}");
+}
+
+#[test]
+fn failure_of_a_watched_exec_is_neither_null_nor_an_array() {
+    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
+    for (command, error, code) in [
+        ("INCR app:a", ServerError::QuorumNotMet { needed: 2, got: 1 }, "-UNCERTAIN "),
+        ("INCR app:a", ServerError::ResultLost, "-UNCERTAIN "),
+        ("INCR app:a", ServerError::NoMajority { needed: 2, got: 1 }, "-EXECABORT "),
+        ("GET app:a", ServerError::QuorumNotMet { needed: 2, got: 1 }, "-EXECABORT "),
+    ] {
+        let (mut session, mut out) = (session(), BytesMut::new());
+        run(&mut session, &["WATCH app:a"], false);
+        complete(&mut session, edited());
+        run(&mut session, &["MULTI", command, "EXEC"], false);
+        let Attempt { position, .. } = session.start(START, 0).unwrap();
+        session.on_outcome(context(&metrics), &mut out, position, Err(error), false);
+        assert!(out.starts_with(code.as_bytes()), "{command}: {out:?}");
+        assert!(run(&mut session, &["PING"], false).0 == "+PONG\r\n" && session.is_idle());
+    }
+}
+
+#[test]
 fn third_wrong_password_closes_the_connection() {
     let (replies, next) = run(&mut session(), &["AUTH a", "AUTH app", "AUTH b", "AUTH c", "AUTH d"], false);
     assert!(matches!(next, Next::Close) && replies.matches("-WRONGPASS").count() == 3, "{replies}");

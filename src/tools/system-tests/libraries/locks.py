@@ -49,6 +49,8 @@ sentinel failover-timeout main 2000
 
 
 class Workload:
+    CLIENTS = 6
+
     def __init__(self):
         self.is_over = threading.Event()
         # The periods in which a client was entitled to the lock.
@@ -90,7 +92,7 @@ class Workload:
         leases, user = len(self.leases) + 10, self.user + 3
         wait_until("locks are taken and limits are reached", lambda: len(self.leases) >= leases and self.user >= user)
 
-    def check(self):
+    def check(self, cluster):
         leases = sorted((start, end) for start, end in self.leases if start < end)
         held_until = itertools.accumulate((end for _, end in leases), max)
         overlaps = sum(start < end for (start, _), end in zip(leases[1:], held_until))
@@ -203,26 +205,25 @@ def inject_faults(cluster, workload, options):
         workload.wait_for_progress()
 
 
-def test(options, directory):
+def test(workload, options, directory):
     # Named network namespaces are files in /run/netns, so they disappear with this private mount.
     subprocess.run(["mount", "-t", "tmpfs", "locks", "/run"], check=True)
     kind = SloopNode if options.sloop else ValkeyNode
     cluster = Cluster([kind(number, options.sloop or options.valkey, directory) for number in [1, 2, 3]])
     cluster.start()
     wait_until_healthy(cluster)
-    workload = Workload()
-    with ThreadPoolExecutor(len(cluster.nodes) * 2) as threads:
-        runs = threads.map(workload.run, cluster.nodes * 2)
+    with ThreadPoolExecutor(workload.CLIENTS) as threads:
+        runs = threads.map(workload.run, itertools.islice(itertools.cycle(cluster.nodes), workload.CLIENTS))
         try:
             inject_faults(cluster, workload, options)
         finally:
             workload.is_over.set()
     list(runs)
-    return 0 if workload.check() or options.valkey else 1
+    return 0 if workload.check(cluster) or options.valkey else 1
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+def main(workload, description):
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     server = parser.add_mutually_exclusive_group(required=True)
     server.add_argument("--sloop", help="path of the binary")
     server.add_argument("--valkey", help="path of valkey-server, to test it with two replicas and three Sentinels")
@@ -230,9 +231,9 @@ def main():
     parser.add_argument("--fault-seconds", type=float, default=0, help="minimum duration of a fault (default: 0)")
     options = parser.parse_args()
     if directory := os.environ.get("LOCKS_DIRECTORY"):
-        return test(options, directory)
+        return test(workload, options, directory)
     if reason := missing_prerequisite():
-        return f"locks.py cannot run: {reason}"
+        return f"{parser.prog} cannot run: {reason}"
     directory = tempfile.mkdtemp(prefix="sloop-locks-")
     if run_in_private_namespaces({"LOCKS_DIRECTORY": directory}) != 0:
         return f"the test has failed: the logs of the nodes are in {directory}"
@@ -241,4 +242,4 @@ def main():
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(Workload(), __doc__))

@@ -109,6 +109,10 @@ fn upgrade_and_downgrade_fail_no_request() {
         assert!(reply.contains("sloop cluster finalize-upgrade"), "{reply}");
         loaded.cluster.node(0).wait_for_log("upgrade_not_finalized");
     }
+    if old_version < ClusterVersion::THIRD {
+        let reply = loaded.redis(0, "WATCH session");
+        assert!(reply.contains("sloop cluster finalize-upgrade"), "{reply}");
+    }
 
     loaded.cluster.admin(0, &["finalize-upgrade", "--yes"]);
     eventually("all nodes use the new formats", || (0..3).all(|index| loaded.version(index) == ClusterVersion::LATEST));
@@ -118,6 +122,7 @@ fn upgrade_and_downgrade_fail_no_request() {
     for index in 0..4 {
         assert_eq!(loaded.redis(index, "ZRANGE scores 0 -1"), "[bob ann]");
         assert_eq!(loaded.redis(index, "HGET session user"), "ann");
+        assert_eq!(loaded.redis(index, "WATCH session"), "OK");
     }
     let mut cluster = loaded.verify();
 

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 /// How long an attempt runs before the next one starts alongside it.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// The start of every error of [`resolve`].
+/// The prefix of every error message from [`resolve`].
 pub const UNRESOLVED: &str = "the host name could not be resolved";
 
 /// Starts to look up a `host:port`, and returns a future for its addresses, of which there is at least one. `limit`

@@ -212,7 +212,7 @@ impl Pool {
         {
             return;
         }
-        // A full node still has room for a client's first connection, if that leaves the core to the node.
+        // A full node still accepts a client's first connection, if it does not request a core.
         let mut is_any_core = false;
         if let Some(&retry_at) = self.full_nodes.get(&to.node) {
             is_any_core = self.table.connections_to(to.node).next().is_none();

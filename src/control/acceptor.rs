@@ -210,8 +210,8 @@ impl Acceptor {
         Ok((handshake, Some(slot.map_err(|open| ServerError::TooManyConnections { open, max: open })?)))
     }
 
-    /// Takes a slot for a client. One that requests a core gets only a spare slot, and any other may evict such
-    /// connections. Fails with the number of open connections.
+    /// Takes a slot for a client. A routing connection gets only a spare slot, and any other connection may evict
+    /// routing connections. Fails with the number of open connections.
     pub(super) async fn take_client_slot(&self, tenant: Tenant, core: Option<CoreId>) -> Result<Slot, u32> {
         let (slots, metrics) = (&self.client_slots, &self.node.metrics);
         if let Some(core) = core

@@ -59,7 +59,7 @@ pub struct Metrics {
     node: Registrar,
 }
 
-/// A limit for which a node rejects connections (docs/reference/limits.md).
+/// A limit that makes a node reject connections (docs/reference/limits.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectionLimit {
     /// The slots for clients of the binary and Redis protocols.

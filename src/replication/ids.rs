@@ -65,7 +65,7 @@ impl ClusterVersion {
     /// of hints, and the time in promises and forwarded requests.
     pub const SECOND: ClusterVersion = ClusterVersion(2);
 
-    /// Adds the groups of a Redis `WATCH` and its transaction.
+    /// Adds the `watch` field of a request group, for Redis `WATCH`.
     pub const THIRD: ClusterVersion = ClusterVersion(3);
 
     /// The newest version that this build supports.

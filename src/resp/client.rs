@@ -212,8 +212,8 @@ impl Client {
         })
     }
 
-    /// Checks that an `encoded` command of a MULTI will use no other key than the `watched` one. `db` is the database
-    /// that the transaction has selected so far, which a SELECT changes.
+    /// Checks that an `encoded` command of a MULTI uses only the `watched` key. `db` is the database that the
+    /// transaction has selected so far, which a SELECT changes.
     ///
     /// # Errors
     /// A rejection if the command names another key, or lists, flushes or renames keys.

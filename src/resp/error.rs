@@ -88,12 +88,12 @@ impl Error {
         Error::unsupported("a connection can watch only one key at a time")
     }
 
-    /// Returns whether [`Error::unsupported`] has created this error.
+    /// Returns whether this is an `UNSUPPORTED` error.
     pub fn is_unsupported(&self) -> bool {
         self.unsupported_reason().is_some()
     }
 
-    /// Returns the argument of [`Error::unsupported`], if that has created this error.
+    /// Returns the reason of an `UNSUPPORTED` error, or `None` for any other error.
     pub(crate) fn unsupported_reason(&self) -> Option<&str> {
         Some(self.0.strip_prefix(UNSUPPORTED)?.trim_end_matches(SEE_MANUAL))
     }
@@ -113,7 +113,7 @@ impl Error {
         Error::new(format!("UNCERTAIN the transaction failed, but some of its keys may have been written: {cause}"))
     }
 
-    /// Returns the error in an encoded reply, unless Redis could have given it too.
+    /// Returns the error in an encoded reply, if it reports a limit or an outage that is specific to sloop.
     #[inline]
     pub fn failure_in(reply: &[u8]) -> Option<Error> {
         let text = reply.strip_prefix(b"-")?.trim_ascii_end();

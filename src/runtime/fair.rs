@@ -107,7 +107,7 @@ pub struct FairShare<W = ()> {
     usage: Vec<(Tenant, usize)>,
     total: usize,
     waiters: FairQueue<Waiter<W>>,
-    /// Number of waiters so far.
+    /// Number of waiters ever queued, which gives their order of arrival.
     arrivals: u64,
 }
 
@@ -217,7 +217,8 @@ impl<W> FairShare<W> {
     }
 
     /// Moves each tenant's much smaller waiters to the front, and otherwise puts the newest first. When a slow holder
-    /// is evicted, a queue of equally slow ones has often built up, which a new waiter should not have to sit out.
+    /// is evicted, a queue of equally slow ones has often built up, and a new waiter should not have to wait behind
+    /// them.
     pub fn prefer_newest_waiters(&mut self) {
         for (_, lane) in &mut self.waiters.lanes {
             let small = lane.iter().map(|queued| queued.amount).max().unwrap_or(0) / SIZE_RATIO;

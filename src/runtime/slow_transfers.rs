@@ -13,7 +13,8 @@ use sloop_replication::io::tenant::Tenant;
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Number of checks over which the rate of a transfer is measured. That outlasts a TCP retransmission, and lets a
-/// waiting request succeed within a second. Counting checks rather than time blames no client for a stall of the node.
+/// waiting request succeed within a second. Checks are counted rather than time, so that a stall of the node does not
+/// make clients look slow.
 const MEASURED_CHECKS: usize = 4;
 
 /// A transfer is slow if, at its rate, it needs more checks than this to finish.
@@ -45,8 +46,8 @@ impl SlowTransfers {
     /// Records the progress of all current transfers, and returns the ids of the slow ones to evict, so that each
     /// tenant frees the bytes that are `wanted_from` it.
     ///
-    /// Those with the most bytes left go first. Of several transfers of a tenant, the one with the fewest stays, so
-    /// that clients on a slow link finish one after the other instead of evicting each other forever.
+    /// Those with the most bytes left go first. If a tenant has several transfers, the one closest to completion stays,
+    /// so that clients on a slow link finish one after the other instead of evicting each other forever.
     pub fn check(
         &mut self,
         transfers: impl Iterator<Item = Transfer>,

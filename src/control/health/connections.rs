@@ -1,4 +1,4 @@
-//! The findings that name the limits for which a node rejects connections.
+//! Findings about rejected connections, one for each connection limit.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::peer_slots::DescriptorBudget;
 /// How long a finding outlasts the last rejection. A bundled client asks a full node for a core every 30 s.
 const FINDING_DURATION: Duration = Duration::from_secs(60);
 
-/// Returns a finding for each limit for which this node has recently rejected connections.
+/// Returns a finding for each limit that has recently made this node reject connections.
 pub(super) fn rejection_findings(node: &NodeContext) -> Vec<Finding> {
     let budget = node.peer_slots.budget;
     let Ok(limits) = ConnectionLimits::new(budget.limit, budget.max_connections, node.memory, node.cores.count) else {

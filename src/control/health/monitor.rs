@@ -20,7 +20,7 @@ use crate::peer_slots::peer_cores;
 /// Every node queries all others, so the interval grows with the cluster to keep the load on each node constant.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_secs(1);
 
-/// The same for a node that cannot reach a member that is up, since its readiness then depends on the reports.
+/// The shorter interval while a live member is unreachable, because readiness then depends on the peers' reports.
 const PARTITIONED_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(100);
 
 const DISK_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -66,7 +66,7 @@ fn warn_of_upgrade(findings: &[Finding], previous: &[Finding]) {
     }
 }
 
-/// Keeps the reports that the readiness check compares this node with up to date.
+/// Refreshes the peer reports that the readiness check uses.
 async fn watch_links(node: &NodeContext) {
     let current = || {
         let view = node.snapshot.borrow().view.clone();
@@ -86,8 +86,8 @@ async fn watch_links(node: &NodeContext) {
     }
 }
 
-/// Collects the reports of the reachable peers again and again, as long as an `unreachable` member is up. Otherwise no
-/// peer reaches more than this node does. Never returns.
+/// Polls the reachable peers for their reports while an `unreachable` member is up. Otherwise no peer reaches more than
+/// this node does. Never returns.
 async fn poll_peers(node: &NodeContext, unreachable: &BTreeSet<String>) {
     let mut was_partitioned = false;
     loop {

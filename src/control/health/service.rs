@@ -1,12 +1,12 @@
-//! Decides whether clients are better off with another node, because this one cannot reach their quorums.
+//! Decides whether clients are better off with another node, because this one cannot reach a quorum.
 //!
 //! [`Availability`] tells which requests fail through a node, as it does for the status. A node *defers* to others if
 //!
-//! 1. it can read no partition, or
+//! 1. it cannot read any partition, or
 //! 2. its side of the network does not serve most partitions, and the nodes outside could serve more, or
 //! 3. a peer serves more. If this node serves most partitions, the peer must also serve everything that it serves.
 //!
-//! Nodes outside may be dead or running, which nobody can tell, so the second case assumes that they run. The third
+//! An unreachable node is indistinguishable from a dead one, so the second case assumes that it is running. The third
 //! leaves the best node ready, because every node ranks the same reports in the same order.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,7 +52,7 @@ impl Service {
         let has_local_quorums = quorums.has_local_reads || quorums.has_local_writes;
         let rival = reports.iter().find(|(peer, report)| {
             let Some(theirs) = &report.outage else { return false };
-            // A peer that misses the same nodes can only seem better, because one of the two has outdated reports.
+            // A peer that is cut off from the same nodes looks better only if one of the two has stale reports.
             if report.unreachable.is_superset(unreachable) || theirs.rank() >= outage.rank() {
                 return false;
             }
@@ -87,8 +87,8 @@ fn is_on_weaker_side(availability: &Availability) -> bool {
         && regions.into_values().any(|node| outage_without(node, &inside).rank() < ours.rank())
 }
 
-/// The latest assessment of this node, and the reports that it rests on. An assessment visits every partition, which is
-/// too slow for each health check.
+/// The latest assessment of this node, and the reports that it is based on. An assessment visits every partition, which
+/// is too slow for each health check.
 #[derive(Debug, Default)]
 pub struct ServiceCache(Mutex<Cached>);
 

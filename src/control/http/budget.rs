@@ -53,14 +53,14 @@ struct OpenTransfer {
     offset: usize,
 }
 
-/// Counts the bytes that have moved to or from a client, and tells when the client has been evicted for being slow.
+/// Counts the bytes transferred to or from a client, and signals when the transfer is evicted for being slow.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     bytes: AtomicUsize,
     eviction: Notify,
 }
 
-/// Lets waiting requests evict a transfer, until it is dropped.
+/// A guard that keeps a transfer registered for eviction until it is dropped.
 #[derive(Debug)]
 pub(super) struct Evictable {
     resource: Resource,

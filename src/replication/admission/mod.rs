@@ -92,7 +92,7 @@ enum Kind {
     Read,
     Write,
     /// A request that waits for its key or for a majority. Its latency says nothing about the load, so only memory
-    /// limits these.
+    /// limits these: the router's budget for waiters, or the budget for queued requests.
     Waiter,
 }
 

@@ -90,7 +90,7 @@ impl QuorumTracker {
         is_counted(state.view.me) && state.is_majority_where(self.partition, is_counted)
     }
 
-    /// Records whose votes a round has failed for, in case one of them is withholding its vote until it has its hints.
+    /// Records the acceptors that did not vote in a failed round, in case one of them is still waiting for its hints.
     pub(super) fn record_missing_votes(&self, state: &mut ShardState) {
         for node in state.acceptors_of(self.partition) {
             if !self.voted.contains(&node) && !self.awaited.contains(&node) {

@@ -56,8 +56,8 @@ impl ClusterClock {
         Uncertainty { behind_ms: self.uncertainty.behind_ms.saturating_add(self.lost_ms(now)), ..self.uncertainty }
     }
 
-    /// Returns the time by which a proposer starts and ends leases, and how wrong it may be. If the cluster time may be
-    /// slightly ahead, this is the earliest time instead, by which no expiry is in doubt.
+    /// Returns the time by which a proposer starts and ends leases, and its uncertainty. If the cluster time may be up
+    /// to 2 s ahead, this is the earliest possible time, so that every expiry is certain.
     #[inline]
     pub(crate) fn lease_time_at(self, now: Now) -> (WallTime, Uncertainty) {
         let (time, uncertainty @ Uncertainty { ahead_ms, behind_ms }) = (self.time_at(now), self.uncertainty_at(now));

@@ -96,7 +96,7 @@ pub(crate) struct ShardState {
     pub(crate) watches: Watches,
     pub(crate) hints: HintTable,
     pub(crate) hint_wait: HintWait,
-    /// The peer cores for lack of whose vote a round has failed since they last connected.
+    /// The peer cores whose vote was missing from a failed round since they last connected.
     pub(crate) needed_voters: BTreeSet<PeerCore>,
     pub(crate) peers: PeerTracker,
     pub(crate) sync_proofs: SyncProofs,

@@ -5,7 +5,7 @@
 //! 2. Fewer than W copies of a write are destroyed before repair: [`min_w`] and [`may_lose_data`].
 //! 3. A removed node is shut down: [`may_resume_removed_nodes`].
 //! 4. No node runs from an old disk image: [`may_roll_back`]. A node with an empty disk always has its `join` list.
-//! 5. No monotonic clock leaps forward. One may drift, or stand still during a suspend.
+//! 5. No monotonic clock jumps forward. One may drift, or stand still during a suspend.
 //!
 //! Clocks may be wrong. The guarantees that depend on them hold to within [`clock_error`], except that a linearizable
 //! key expires at most 2 s early until half of the clocks have been wrong. Only one node's wall clock ever stops.

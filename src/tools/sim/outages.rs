@@ -1,4 +1,4 @@
-//! The phase that notices an outage even if it ends by itself.
+//! The phase that detects transient outages.
 //!
 //! The [liveness phase](crate::liveness) asks once, some time after the faults have settled. Here the faults keep
 //! moving from node to node and from link to link, often leaving no more than a quorum, and clients never stop. A
@@ -17,10 +17,10 @@ use crate::event::NodeIndex;
 use crate::world::World;
 use crate::{liveness, registers};
 
-/// Timeout of a request that must succeed. It has room for a few failovers, but not for sitting out an outage.
+/// Timeout of a request that must succeed. It allows for a few failovers, but not for waiting out an outage.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Timeout of the other requests, which leave hints, ballots and opinions of peers behind.
+/// Timeout of the other requests, which leave hints, ballots and failure detector state behind.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Interval between the requests of a client.
@@ -51,7 +51,7 @@ impl Links {
         }
     }
 
-    /// Returns a random set of nodes that have all reached each other for long enough, and to which none can be added.
+    /// Returns a random maximal set of nodes that have all reached each other for long enough.
     fn healthy_nodes(&self, cluster: &mut Cluster) -> Vec<NodeIndex> {
         let (now, quiet_period) = (cluster.env.now, cluster.env.config.quiet_period());
         let is_settled = |pair| self.0.get(&pair).is_some_and(|since| now.since(*since) >= quiet_period);

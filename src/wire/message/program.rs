@@ -38,8 +38,8 @@ pub trait Interpreter: Debug + Sync {
     /// Called for each program of a request before any runs. If it returns false, a new request fails as overloaded.
     fn admit(&self, program: &Program) -> bool;
 
-    /// Describes the limit of the interpreter that the last run has exceeded, if any: alone, or together with the other
-    /// runs since the last call of [`Interpreter::admit`]. The whole group of that program then fails.
+    /// Describes the limit that the last run has exceeded, if any. CPU time is summed over all runs since the last call
+    /// of [`Interpreter::admit`]. The whole group of that program then fails.
     fn exceeded_limit(&self) -> Option<String>;
 
     /// Runs a program at the cluster time `now`, and returns its output.

@@ -153,7 +153,7 @@ class Pool:
         return [connection for connections in self._connections.values() for connection in connections]
 
     async def _take(self, target: Target, deadline: float, held: Collection[Connection] = ()) -> Connection | None:
-        """Checks out a connection to a target, or to any core of a full node. Returns None if it has to be repeated."""
+        """Checks out a connection to a target, or to any core of a full node. Returns None if the caller must retry."""
         with self._mutex:
             if target not in self._connections:
                 return None

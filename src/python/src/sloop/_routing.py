@@ -141,7 +141,7 @@ class Router:
         self._health[node].full_until = now + CORE_DELAY
 
     def is_full(self, node: str, now: float) -> bool:
-        """Returns whether the client makes do with the connections that it has to a node."""
+        """Returns whether a node has recently rejected a connection to a particular core."""
         return now < self._health[node].full_until
 
     def on_failure(self, node: str, now: float) -> None:

@@ -570,7 +570,7 @@ impl Connection {
         read_timed_out || exceeds(self.unsent_since.get(), write_timeout)
     }
 
-    /// Returns the large request whose rest the worker is waiting for, if the remote end is a client.
+    /// Returns the large request that a client is still sending, if any.
     pub fn upload(&self) -> Option<Transfer> {
         (self.has_reservation() && self.partial_frame_since.get().is_some() && self.is_client()).then(|| Transfer {
             id: self.token,

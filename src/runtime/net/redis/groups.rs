@@ -93,7 +93,7 @@ impl Groups {
         Ok(Request::Group(Group::new(key.clone(), requests, None)))
     }
 
-    /// Stores the outcome of a group that was sent ahead of its commands, which have yet to reach all of its requests.
+    /// Stores the outcome of a group that was sent before its commands ran, as the EXEC of a watched key does.
     pub(super) fn on_early_outcome(&mut self, group: &Group, outcome: Outcome) {
         if !group.requests.is_empty() {
             self.planned.insert(group.key.clone(), Planned { requests: Vec::new(), remaining: group.requests.len() });

@@ -61,7 +61,7 @@ pub(super) enum Target {
     Listing(Option<Partition>),
     /// To [`Steps::watched`].
     Watch,
-    /// It decides whether the EXEC of a watched key runs its commands, of which there are this many.
+    /// To the EXEC of a watched key, which runs this many commands if the outcome is a success.
     Exec(usize),
 }
 
@@ -110,12 +110,12 @@ pub(super) struct Steps {
     pub(super) rename: Option<Box<Rename>>,
     /// The EXEC whose replies are next.
     transaction: Option<Transaction>,
-    /// Whether a reply has remained incomplete, so that no other may follow it.
+    /// Whether a reply was truncated, so that no other may follow it.
     is_cut_off: bool,
     /// Whether the session has yet to close the connection for that reason.
     pub(super) must_close: bool,
     pub(super) watched: Watched,
-    /// Whether the EXEC of a watched key has failed, until the session has dropped its commands.
+    /// Whether the EXEC of a watched key has failed, and the session has yet to drop its commands.
     pub(super) has_failed_exec: bool,
 }
 

@@ -1,7 +1,7 @@
-//! Holds back the reply to an EXEC until it is known that all of its commands have run.
+//! Buffers the reply to an EXEC until all of its commands have run.
 //!
 //! Clients raise an error that replaces the array of an EXEC, but many ignore one inside it. So the array may contain
-//! only errors that Redis gives too, and any other failure becomes the whole reply.
+//! only errors that Redis also returns, and any other failure becomes the whole reply.
 
 use bytes::BytesMut;
 use sloop_resp::{Error, put_array};
@@ -54,12 +54,12 @@ impl Transaction {
         self.failure.clone().filter(Error::is_unsupported)
     }
 
-    /// Returns the bytes that are held back.
+    /// Returns the number of buffered bytes.
     pub(super) fn bytes(&self) -> usize {
         self.held.len()
     }
 
-    /// Appends what is held back, and lets further replies pass. The transaction must not have failed.
+    /// Appends the buffered replies, and stops buffering. The transaction must not have failed.
     pub(super) fn release(&mut self, out: &mut BytesMut) {
         out.extend_from_slice(&std::mem::take(&mut self.held));
         self.is_released = true;

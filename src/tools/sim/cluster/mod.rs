@@ -232,8 +232,8 @@ impl Cluster {
         self.env.checker.model.record_fault(now, index);
     }
 
-    /// Records that the current faults last. The model knows only when faults start and end, and would otherwise soon
-    /// take the cluster for healthy.
+    /// Records that the current faults are permanent. The model knows only when faults start and end, and would
+    /// otherwise soon take the cluster for healthy.
     pub(super) fn record_permanent_faults(&mut self) {
         self.env.checker.model.record_global_fault(self.env.now + Duration::from_secs(3_600));
     }

@@ -9,6 +9,9 @@ pub const MAX_KEY_BYTES: usize = 1_040;
 /// Maximum size of a value in bytes. Nodes hold each value in memory as a whole, and the HTTP API guarantees 10 MiB.
 pub const MAX_VALUE_BYTES: usize = 10 * 1024 * 1024;
 
+/// Maximum size of the value of a waiting put-if-absent in bytes. It stays in memory for up to a minute.
+pub const MAX_WAITING_VALUE_BYTES: usize = 1024;
+
 /// How far the number of an operation on a linearizable key may be ahead of the cluster time. A key refuses numbers
 /// below those that it has forgotten, so a client with a fast clock could otherwise lock out all others.
 pub const MAX_OPERATION_LEAD: Duration = Duration::from_secs(60);

@@ -6,7 +6,7 @@
 use sloop_wire::message::{Refusal, Request};
 use sloop_wire::types::Key;
 
-use crate::limits::{MAX_PENDING_WRITE_BYTES, MAX_SCANS_IN_FLIGHT};
+use crate::limits::{MAX_PENDING_REQUESTS, MAX_PENDING_WRITE_BYTES, MAX_SCANS_IN_FLIGHT};
 use crate::peer::PeerRequest;
 use crate::state::ShardState;
 
@@ -16,6 +16,10 @@ pub(crate) fn check_request(state: &ShardState, request: &Request) -> Result<(),
     let is_listing = matches!(request, Request::ListKeys(_));
     if is_listing && state.listings >= MAX_SCANS_IN_FLIGHT {
         return Err(Refusal::Listings);
+    }
+    // Puts that wait for a lock may come from all nodes and stay for a minute, so they must leave room for the rest.
+    if request.may_wait() && state.coordinated_requests >= MAX_PENDING_REQUESTS / 2 {
+        return Err(Refusal::Pending);
     }
     // Linearizable writes that wait for a majority must leave room for ordinary ones, which need none.
     let is_linearizable = request.key().is_some_and(Key::is_linearizable);

@@ -57,12 +57,10 @@ const HOT_KEY_REQUESTS: usize = 32;
 /// The fixed-point scale of [`Flow::finished`].
 const SCALE: u64 = 1_024;
 
-/// Returns the memory that a request is charged, in bytes. A large value keeps its reservation at its port instead,
-/// unless it waits for a lock.
+/// Returns the memory that a request is charged, in bytes. A large value keeps its reservation at its port instead.
 #[inline]
 pub fn request_charge(request: &Request) -> usize {
-    let bytes = request.value_bytes();
-    REQUEST_BYTES + if bytes <= MIN_LARGE_SET_BYTES || request.may_wait() { bytes } else { MIN_LARGE_SET_BYTES }
+    REQUEST_BYTES + request.value_bytes().min(MIN_LARGE_SET_BYTES)
 }
 
 /// Returns the delay after which the sender of an ordinary write moves on to another node, or else the timeout.
@@ -92,7 +90,7 @@ enum Kind {
     Read,
     Write,
     /// A request that waits for its key or for a majority. Its latency says nothing about the load, so only memory
-    /// limits these: the router's budget for waiters, or the budget for queued requests.
+    /// limits these.
     Waiter,
 }
 

@@ -116,7 +116,7 @@ impl Router {
         mut request: Request,
         forwarder_time: Option<WallTime>,
     ) {
-        let bytes = request.value_bytes();
+        let bytes = proposal_bytes(&request);
         if let Err(error) = request.validate() {
             return state.reply(reply_to.requester, Err(error));
         }
@@ -310,7 +310,7 @@ impl Router {
             return self.reroute(requester);
         }
         let Some((_, pending)) = self.requests.remove(requester) else { return };
-        state.pending_proposal_bytes -= pending.request.value_bytes();
+        state.pending_proposal_bytes -= proposal_bytes(&pending.request);
         state.coordinated_requests -= 1;
         if let Some(writer) = pending.writer {
             self.writers.release(&pending.key, writer);
@@ -566,6 +566,11 @@ fn lacks_acceptors(state: &ShardState, full_acceptors: &BTreeMap<NodeId, Instant
 /// Returns the proposer that has ended this shard's last ballot within the [`YIELD_TIME`].
 fn recent_winner(state: &ShardState, partition: Partition) -> Option<ActorId> {
     state.ballots.ended(partition).filter(|ended| state.now.instant.since(ended.at) < YIELD_TIME)?.outbid_by
+}
+
+/// Returns what a request counts against the memory for proposals. Waiters are small, and limited by their number.
+fn proposal_bytes(request: &Request) -> usize {
+    if request.may_wait() { 0 } else { request.value_bytes() }
 }
 
 fn set_id(request: &mut Request, id: OperationNumber) {

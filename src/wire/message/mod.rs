@@ -20,7 +20,9 @@ pub use refusal::Refusal;
 
 use super::ring::{InvalidLayout, LayoutId, Partition, Ring, ShardMap};
 use super::types::{ClusterId, CoreId, Dot, DotList, Key, NodeId, OperationId, Value, WallTime};
-use crate::limits::{DEFAULT_TIMEOUT, MAX_NODES, MAX_PAGE_KEYS, MAX_TIMEOUT, MAX_TTL, MIN_TTL};
+use crate::limits::{
+    DEFAULT_TIMEOUT, MAX_NODES, MAX_PAGE_KEYS, MAX_TIMEOUT, MAX_TTL, MAX_WAITING_VALUE_BYTES, MIN_TTL,
+};
 
 /// A message from a client to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -594,6 +596,13 @@ impl Request {
             Some(key) if key.is_linearizable() => linearizable::validate(self, key)?,
             Some(key) if self.depends_on_value() => return Err(linearizable::needs_linearizable_key(key)),
             _ => {}
+        }
+        if self.may_wait() && self.value_bytes() > MAX_WAITING_VALUE_BYTES {
+            return Err(malformed(format!(
+                "a put that waits can have a value of at most {MAX_WAITING_VALUE_BYTES} bytes, not {}: wait for a \
+                 lock, and store the value under another key",
+                self.value_bytes()
+            )));
         }
         match (self, expiry) {
             (Request::Edit(Edit { change: Change::Delete, .. }), Some(_)) => {

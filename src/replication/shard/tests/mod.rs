@@ -10,6 +10,7 @@ mod listing;
 mod minority;
 mod peers;
 mod verdict;
+mod waiters;
 
 use std::collections::{BTreeMap, BTreeSet};
 

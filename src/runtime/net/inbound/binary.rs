@@ -6,7 +6,7 @@ use std::time::Duration;
 use sloop_replication::admission::queueing_delay::QueueingDelay;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::handshake::Features;
-use sloop_wire::message::{ClientRequest, ClientResponse};
+use sloop_wire::message::ClientResponse;
 use sloop_wire::request::decode_request;
 use sloop_wire::response::encode_response;
 use sloop_wire::transfer::{UploadTracker, encode_progress, partial_frame};
@@ -59,10 +59,8 @@ impl Binary {
             uploads.borrow_mut().on_complete_frame(now);
         }
         if let bytes @ 1.. = connection.set_reservation(0) {
-            // A put that waits for a lock must not block the request that releases it.
             if let Polled::Request(received) = &mut polled
-                && let ReceivedRequest::Binary(tag, request) = &mut **received
-                && !matches!(request, ClientRequest::Single(put) if put.may_wait())
+                && let ReceivedRequest::Binary(tag, _) = &mut **received
             {
                 tag.reserved_bytes = bytes;
                 connection.kept_reservations.update(|kept| kept + bytes);

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 const HEADROOM_DIVISOR: usize = 8;
 
 /// An amount is *much smaller* than another if it is at most `1 / SIZE_RATIO` of it.
-const SIZE_RATIO: usize = 4;
+pub(crate) const SIZE_RATIO: usize = 4;
 
 /// A queue that serves tenants in round-robin order, and the items of one tenant in FIFO order.
 #[derive(Debug)]

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use sloop_replication::io::tenant::Tenant;
 
+use crate::fair::SIZE_RATIO;
+
 /// Minimum interval between two calls of [`SlowTransfers::check`].
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -46,35 +48,36 @@ impl SlowTransfers {
     /// Records the progress of all current transfers, and returns the ids of the slow ones to evict, so that each
     /// tenant frees the bytes that are `wanted_from` it.
     ///
-    /// Those with the most bytes left go first. If a tenant has several transfers, the one closest to completion stays,
-    /// so that clients on a slow link finish one after the other instead of evicting each other forever.
+    /// Those with the most bytes left go first. The one closest to completion stays, so that clients on a slow link
+    /// finish one after the other instead of evicting each other forever. A tenant's only transfer gives way if it has
+    /// stalled, or to a much smaller request, which cannot be evicted for it in turn.
     pub fn check(
         &mut self,
         transfers: impl Iterator<Item = Transfer>,
         wanted_from: impl Fn(Tenant) -> usize,
     ) -> Vec<u64> {
         let mut previous = std::mem::take(&mut self.history);
-        let mut by_tenant = BTreeMap::<Tenant, Vec<(Transfer, bool)>>::new();
+        let mut by_tenant = BTreeMap::<Tenant, Vec<(Transfer, Option<usize>)>>::new();
         for transfer in transfers {
             let mut history = previous.remove(&transfer.id).unwrap_or_default();
             history.push_back(transfer.moved_bytes);
             let earlier = if history.len() > MEASURED_CHECKS { history.pop_front() } else { None };
-            let is_slow = earlier.is_some_and(|earlier| {
-                let moved = transfer.moved_bytes.wrapping_sub(earlier);
-                moved.saturating_mul(MAX_REMAINING_CHECKS / MEASURED_CHECKS) <= transfer.remaining_bytes
-            });
+            let moved = earlier.map(|earlier| transfer.moved_bytes.wrapping_sub(earlier));
             self.history.insert(transfer.id, history);
-            by_tenant.entry(transfer.tenant).or_default().push((transfer, is_slow));
+            by_tenant.entry(transfer.tenant).or_default().push((transfer, moved));
         }
 
         let mut evicted = Vec::new();
         for (tenant, mut transfers) in by_tenant {
             let mut wanted = wanted_from(tenant);
             transfers.sort_unstable_by_key(|(transfer, _)| Reverse(transfer.remaining_bytes));
-            if transfers.len() > 1 {
+            if !matches!(transfers[..], [(only, moved)] if moved == Some(0) || wanted <= only.held_bytes / SIZE_RATIO) {
                 transfers.pop();
             }
-            for (transfer, is_slow) in transfers {
+            for (transfer, moved) in transfers {
+                let is_slow = moved.is_some_and(|moved| {
+                    moved.saturating_mul(MAX_REMAINING_CHECKS / MEASURED_CHECKS) <= transfer.remaining_bytes
+                });
                 if is_slow && wanted > 0 {
                     wanted = wanted.saturating_sub(transfer.held_bytes);
                     evicted.push(transfer.id);
@@ -125,5 +128,7 @@ mod tests {
     fn one_of_several_slow_transfers_finishes() {
         assert_eq!(first_evicted(&[3, 1, 2], usize::MAX), [1, 2]);
         assert_eq!(first_evicted(&[3], 1), [0], "it may hold all of the memory");
+        assert!(first_evicted(&[3], SIZE).is_empty(), "its retry would evict the request that it gave way to");
+        assert_eq!(first_evicted(&[0], SIZE), [0]);
     }
 }

@@ -11,7 +11,7 @@ use crate::parser::{Args, Parsed, Parser, keyword};
 use crate::program::{Tag, not_finalized};
 use crate::query::Query;
 use crate::reply::{OK, Protocol, put_array, put_bulk, put_bulk_or_null, put_integer, put_map, put_time};
-use crate::scripts::parse_eval;
+use crate::scripts::{ScriptCache, parse_eval};
 use crate::strings::{MultiKeyCommand, Requests, get, scan_count, scan_cursor};
 use crate::table::{CommandId, Kind};
 use crate::value::ValueType;
@@ -101,12 +101,14 @@ impl Client {
     /// invalid arguments only when the command runs.
     pub fn check_queued(&self, id: CommandId, args: Args, now: WallTime) -> Result<(), Error> {
         self.check(id, &args)?;
-        let translated = Client { name: None, ..*self }.command(id, args, now);
+        let translated = Client { name: None, ..*self }.command(id, args.clone(), now);
         let checked = translated.and_then(|command| match command {
             Command::Query(_, query) => query.reply(&mut BytesMut::new(), self.protocol, None),
+            Command::Script => ScriptCache::default().run(id, args).map(drop),
             _ => Ok(()),
         });
-        checked.or_else(|error| if error.is_unsupported() { Err(error) } else { Ok(()) })
+        // Redis keeps every script, so an unknown one is a limit too.
+        checked.or_else(|error| if error.is_unsupported() || error == Error::NO_SCRIPT { Err(error) } else { Ok(()) })
     }
 
     #[inline]
@@ -178,7 +180,7 @@ impl Client {
         }
         let script = parse_eval(args)?;
         if name.starts_with("evalsha") {
-            return Err(Error::new("NOSCRIPT No matching script. Please use EVAL."));
+            return Err(Error::NO_SCRIPT);
         }
         if name == "eval_ro" && script.declares_writes == Some(true) {
             return Err(Error::new("ERR Can not execute a script with write flag using *_ro command."));

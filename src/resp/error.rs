@@ -43,6 +43,7 @@ impl Error {
     pub const DISCARD_WITHOUT_MULTI: Error = Error::fixed("ERR DISCARD without MULTI");
     pub const EXEC_ABORT: Error = Error::fixed("EXECABORT Transaction discarded because of previous errors.");
     pub const EXEC_AFTER_WATCH: Error = Error::fixed("EXECABORT Transaction discarded because its WATCH failed.");
+    pub(crate) const NO_SCRIPT: Error = Error::fixed("NOSCRIPT No matching script. Please use EVAL.");
     pub const WATCH_INSIDE_MULTI: Error = Error::fixed("ERR WATCH inside MULTI is not allowed");
     pub(crate) const SYNTAX: Error = Error::fixed("ERR syntax error");
     pub(crate) const NOT_AN_INTEGER: Error = Error::fixed("ERR value is not an integer or out of range");

@@ -86,6 +86,8 @@ impl ProgramRunner {
 
     /// Implements [`Interpreter::admit`](sloop_wire::message::Interpreter::admit).
     pub fn admit(&mut self, program: &Program) -> bool {
+        // This program may fail before it runs, and must not be blamed for the error of another client's.
+        self.last_error = None;
         let id = program.code.get(1..).and_then(Args::parse).map_or(CommandId::UNKNOWN, |args| CommandId::of(&args));
         let is_within_share = self.shares.admit((self.clocks.monotonic_time)(), program.tenant, id.is_script());
         is_within_share || matches!(id.kind(), Kind::Key(_))

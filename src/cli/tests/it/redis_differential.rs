@@ -336,6 +336,14 @@ impl Generator {
                     args.push("extra".to_owned());
                 }
             }
+            // In a transaction, sloop rejects an unknown script as soon as it is queued.
+            let is_boundary =
+                |args: &&Vec<String>| args.len() == 1 && ["MULTI", "EXEC", "DISCARD"].contains(&&*args[0]);
+            if template.starts_with("EVALSHA")
+                && commands.iter().rfind(is_boundary).is_some_and(|args| args[0] == "MULTI")
+            {
+                continue;
+            }
             // Redis 7.2 has added an option to these.
             if !(self.is_before_7_2 && template.contains("RANK zset field") && args.len() > 3) {
                 commands.push(args);

@@ -83,3 +83,14 @@ fn hash_is_limited_and_keeps_its_expiry_when_renamed() {
         ("SCAN 0 TYPE hash", "[0 [g]]"),
     ]);
 }
+
+#[test]
+fn script_that_a_node_cannot_have_aborts_its_transaction() {
+    let (_node, mut client) = start();
+    let unknown = format!("EVALSHA {} 1 k", "0".repeat(40));
+    let too_long = format!("SCRIPT LOAD {}", "-".repeat(20_000));
+    for (command, error) in [(&*unknown, "-NOSCRIPT .."), (&*too_long, "-UNSUPPORTED ..")] {
+        client.check(&[("MULTI", "OK"), ("SET k 1", "QUEUED"), (command, error), ("EXEC", "-EXECABORT ..")]);
+        client.check(&[("EXISTS k", ":0")]);
+    }
+}

@@ -316,7 +316,7 @@ impl Session {
         let resolved = if checked.is_ok() { resolve() } else { None };
         let args = resolved.as_deref().and_then(Args::parse).unwrap_or(args);
         if let Some(multi) = &mut self.multi {
-            let checked = checked.and_then(|()| self.client.check_queued(id, args, cx.cluster_time));
+            let checked = checked.and_then(|()| self.client.check_queued(CommandId::of(&args), args, cx.cluster_time));
             return multi
                 .push(cx, &self.client, id, checked, resolved.as_deref().unwrap_or(encoded))
                 .map(|()| self.reply(out, QUEUED));

@@ -132,7 +132,8 @@ impl Error {
         is_rejection.then(|| Error::new(String::from_utf8_lossy(text).into_owned()))
     }
 
-    pub(crate) fn reply_too_large(max: usize) -> Error {
+    /// Rejects a reply that would exceed `max` bytes.
+    pub fn reply_too_large(max: usize) -> Error {
         Error::unsupported(format!("the reply would be larger than {max} bytes, so ask for less"))
     }
 

@@ -89,3 +89,15 @@ fn transaction_can_use_only_the_key_that_it_watches() {
         ("EXEC", "-EXECABORT .."),
     ]);
 }
+
+/// A client would take a connection that is closed in the middle of the reply for a conflict, and append again.
+#[test]
+fn oversized_reply_fails_a_committed_transaction_loudly() {
+    let (_node, mut client) = start();
+    client.call(&format!("SET k {}", "v".repeat(100_000)));
+    client.pipeline(["WATCH k", "MULTI", "APPEND k y"].into_iter().chain(["GET k"; 20]));
+    client.call(&format!("MGET{}", " k".repeat(400)));
+    let reply = client.call("EXEC");
+    assert!(reply.starts_with("-UNCERTAIN ") || reply.starts_with("[:100001 "), "{reply:.80}");
+    client.check(&[("STRLEN k", ":100001")]);
+}

@@ -288,8 +288,8 @@ impl Steps {
                 Step::Grouped(key, target) => self.deliver_grouped(out, protocol, now, target, &key),
                 Step::Reply(reply) => out.extend_from_slice(&reply),
                 Step::Gathered => self.gathers.pop_front().expect("a gather ends once").put(out, protocol),
-                Step::Exec(commands) => self.transaction = Some(Transaction::new(commands)),
-                Step::Executed => {
+                Step::ExecStart(commands) => self.transaction = Some(Transaction::new(commands, false)),
+                Step::ExecEnd => {
                     self.finish_transaction(command, out);
                     continue;
                 }
@@ -325,7 +325,7 @@ impl Steps {
         if let Some(transaction) = &mut self.transaction
             && transaction.bytes() > max_bytes
         {
-            transaction.release(out);
+            transaction.stop_holding(out, max_bytes);
         }
     }
 
@@ -335,7 +335,7 @@ impl Steps {
         self.has_failed_exec = outcome.is_err();
         match outcome {
             Ok(_) => {
-                let transaction = self.transaction.insert(Transaction::new(count));
+                let transaction = self.transaction.insert(Transaction::new(count, true));
                 if group.requests.iter().any(Request::is_write) {
                     transaction.on_write(&outcome);
                 }

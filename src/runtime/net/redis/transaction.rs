@@ -16,6 +16,8 @@ pub(super) struct Transaction {
     /// The first reply that Redis would not have given.
     failure: Option<Error>,
     may_have_written: bool,
+    /// Whether it depends on a WATCH. Clients then take a closed connection for a conflict, and run it again.
+    is_watched: bool,
 }
 
 /// A transaction has failed after a part of its reply was sent. Only closing the connection can report that.
@@ -24,10 +26,10 @@ pub(super) struct CutOff;
 
 impl Transaction {
     /// Starts the reply to an EXEC of this many commands.
-    pub(super) fn new(commands: usize) -> Transaction {
+    pub(super) fn new(commands: usize, is_watched: bool) -> Transaction {
         let mut held = BytesMut::new();
         put_array(&mut held, commands);
-        Transaction { held, is_released: false, failure: None, may_have_written: false }
+        Transaction { held, is_released: false, failure: None, may_have_written: false, is_watched }
     }
 
     /// Notes the outcome of one of its writes.
@@ -59,8 +61,19 @@ impl Transaction {
         self.held.len()
     }
 
+    /// Frees the memory of a reply that is too large to hold back. A watched transaction fails, because its reply must
+    /// not end halfway. Any other starts to send it.
+    pub(super) fn stop_holding(&mut self, out: &mut BytesMut, max_bytes: usize) {
+        if self.is_watched {
+            self.held = BytesMut::new();
+            self.failure = Some(Error::reply_too_large(max_bytes));
+        } else {
+            self.release(out);
+        }
+    }
+
     /// Appends the buffered replies, and stops buffering. The transaction must not have failed.
-    pub(super) fn release(&mut self, out: &mut BytesMut) {
+    fn release(&mut self, out: &mut BytesMut) {
         out.extend_from_slice(&std::mem::take(&mut self.held));
         self.is_released = true;
     }

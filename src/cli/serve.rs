@@ -316,7 +316,7 @@ async fn start(
         clock: node.clock,
         heartbeats: Arc::clone(&node.heartbeats),
         is_last_resort: Arc::default(),
-        service: Arc::default(),
+        assessment: Arc::default(),
         phase: gate.phase.subscribe(),
         metrics: Arc::clone(metrics),
         authenticator: reload.authenticator_sender.subscribe(),

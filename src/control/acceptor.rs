@@ -35,7 +35,7 @@ use super::auth_failures;
 use super::handshake::{self, ConnectionError};
 use super::listener::{self, Listener, NOT_THE_REDIS_PORT, is_redis_command, send_and_close, wait_for_client_hello};
 use super::member_rpc;
-use super::metrics::ConnectionLimit;
+use super::metrics::RejectionCause;
 use super::node::NodeContext;
 use super::pool::{Stage, Ticket};
 
@@ -100,7 +100,7 @@ impl Acceptor {
                 let (socket, peer) = listener::accept(&listener.socket).await;
                 if listener.pool.wait_for_capacity(|| acceptor.client_slots.count() as usize).await {
                     acceptor.node.metrics.record_handshake(false);
-                    acceptor.node.metrics.record_rejection(ConnectionLimit::Unauthenticated);
+                    acceptor.node.metrics.record_rejection(RejectionCause::Unauthenticated);
                 }
                 let acceptor = Arc::clone(&acceptor);
                 listener.pool.spawn(|ticket| async move {
@@ -219,7 +219,7 @@ impl Acceptor {
         {
             return slots
                 .take_for_routing(tenant, core)
-                .inspect_err(|_| metrics.record_rejection(ConnectionLimit::Routing));
+                .inspect_err(|_| metrics.record_rejection(RejectionCause::Routing));
         }
         if let Ok(slot) = slots.take(tenant, None) {
             return Ok(slot);
@@ -233,11 +233,7 @@ impl Acceptor {
             }
         }
         slots.take(tenant, None).inspect_err(|open| {
-            metrics.record_rejection(if *open < slots.max() {
-                ConnectionLimit::Share
-            } else {
-                ConnectionLimit::Clients
-            });
+            metrics.record_rejection(if *open < slots.max() { RejectionCause::Share } else { RejectionCause::Clients });
         })
     }
 
@@ -277,7 +273,7 @@ impl Acceptor {
             // A membership exchange is short and ends within this function, so it counts as a handshake.
             if handshake.kind != ConnectionKind::Membership {
                 let taken = self.node.peer_slots.take(node, handshake.kind, core);
-                slot = Some(taken.inspect_err(|_| self.node.metrics.record_rejection(ConnectionLimit::Peers))?);
+                slot = Some(taken.inspect_err(|_| self.node.metrics.record_rejection(RejectionCause::Peers))?);
             }
             Ok(())
         };

@@ -45,7 +45,7 @@ pub struct Metrics {
     handshakes_accepted: Counter,
     handshakes_rejected: Counter,
     /// The number of rejections for each limit, and the time of the last one.
-    connections_rejected: [(Counter, watch::Sender<Option<Instant>>); ConnectionLimit::ALL.len()],
+    connections_rejected: [(Counter, watch::Sender<Option<Instant>>); RejectionCause::ALL.len()],
     view_epoch: Gauge,
     layout_number: Gauge,
     layout_nodes: Gauge,
@@ -61,7 +61,7 @@ pub struct Metrics {
 
 /// A limit that makes a node reject connections (docs/reference/limits.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ConnectionLimit {
+pub(crate) enum RejectionCause {
     /// The slots for clients of the binary and Redis protocols.
     Clients,
     /// A tenant's share of those slots.
@@ -76,9 +76,9 @@ pub(crate) enum ConnectionLimit {
     Unauthenticated,
 }
 
-impl ConnectionLimit {
+impl RejectionCause {
     /// All limits, in the order of their discriminants.
-    pub(crate) const ALL: [ConnectionLimit; 6] =
+    pub(crate) const ALL: [RejectionCause; 6] =
         [Self::Clients, Self::Share, Self::Routing, Self::Http, Self::Peers, Self::Unauthenticated];
 
     /// Returns the value of the `limit` label.
@@ -150,7 +150,7 @@ impl Metrics {
             uptime_seconds: gauge("sloop_uptime_seconds", "Time since the node started."),
             handshakes_accepted: handshakes("accepted"),
             handshakes_rejected: handshakes("rejected"),
-            connections_rejected: ConnectionLimit::ALL.map(|limit| {
+            connections_rejected: RejectionCause::ALL.map(|limit| {
                 let help = "Connections rejected for a limit.";
                 let count = node.with("limit", limit.label()).counter("sloop_connections_rejected_total", help);
                 (count, watch::Sender::new(None))
@@ -187,14 +187,14 @@ impl Metrics {
     }
 
     /// Counts a connection that was rejected for a limit.
-    pub(crate) fn record_rejection(&self, limit: ConnectionLimit) {
+    pub(crate) fn record_rejection(&self, limit: RejectionCause) {
         let (count, last) = &self.connections_rejected[limit as usize];
         count.increment(1);
         last.send_replace(Some(Instant::now()));
     }
 
     /// Returns when a connection was last rejected for a limit.
-    pub(crate) fn last_rejection(&self, limit: ConnectionLimit) -> Option<Instant> {
+    pub(crate) fn last_rejection(&self, limit: RejectionCause) -> Option<Instant> {
         *self.connections_rejected[limit as usize].1.borrow()
     }
 

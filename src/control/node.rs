@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use super::cluster_snapshot::ClusterSnapshot;
 use super::handshake::LocalIdentity;
-use super::health::ServiceCache;
+use super::health::AssessmentCache;
 use super::link_failures::LinkFailures;
 use super::member_rpc::{CommandSender, MessageSender};
 use super::metrics::Metrics;
@@ -46,7 +46,7 @@ pub struct NodeContext {
     /// Whether no other node is ready and has a working disk.
     pub is_last_resort: Arc<AtomicBool>,
     /// Which requests this node can serve, compared with the others.
-    pub service: Arc<ServiceCache>,
+    pub assessment: Arc<AssessmentCache>,
     /// The current startup or shutdown phase; `None` while the node is serving normally.
     pub phase: watch::Receiver<Option<Phase>>,
     pub metrics: Arc<Metrics>,

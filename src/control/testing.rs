@@ -57,7 +57,7 @@ pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Accepte
         clock: Clock::start(),
         heartbeats: Arc::new(heartbeats),
         is_last_resort: Arc::default(),
-        service: Arc::default(),
+        assessment: Arc::default(),
         phase: watch::channel(None).1,
         metrics: Arc::new(Metrics::new("test")),
         authenticator: watch::channel(Authenticator::simple(token)).1,

@@ -109,7 +109,7 @@ impl Error {
     }
 
     /// Returns the reply to an EXEC that has run into this error, and may have changed keys.
-    pub fn fail_exec(self) -> Error {
+    pub fn uncertain_exec(self) -> Error {
         let cause = self.0.trim_start_matches("UNCERTAIN ");
         Error::new(format!("UNCERTAIN the transaction failed, but some of its keys may have been written: {cause}"))
     }

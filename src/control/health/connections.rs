@@ -6,7 +6,7 @@ use sloop_admin_api::health::Finding;
 
 use super::finding::Kind;
 use crate::descriptors::ConnectionLimits;
-use crate::metrics::ConnectionLimit;
+use crate::metrics::RejectionCause;
 use crate::node::NodeContext;
 use crate::peer_slots::DescriptorBudget;
 
@@ -20,12 +20,12 @@ pub(super) fn rejection_findings(node: &NodeContext) -> Vec<Finding> {
         return Vec::new();
     };
     let mut findings = Vec::new();
-    for limit in ConnectionLimit::ALL {
+    for limit in RejectionCause::ALL {
         if node.metrics.last_rejection(limit).is_none_or(|at| at.elapsed() > FINDING_DURATION) {
             continue;
         }
         let (kind, state) = match limit {
-            ConnectionLimit::Routing => (Kind::ROUTING_LIMITED, "has no room for a connection per client and core"),
+            RejectionCause::Routing => (Kind::ROUTING_LIMITED, "limits routing connections"),
             _ => (Kind::CONNECTIONS_REJECTED, "rejects connections"),
         };
         let (reason, advice) = explain(limit, budget, &limits);
@@ -36,7 +36,7 @@ pub(super) fn rejection_findings(node: &NodeContext) -> Vec<Finding> {
 }
 
 /// Returns the reason for the rejections, which names the limit, and the advice.
-fn explain(limit: ConnectionLimit, budget: DescriptorBudget, limits: &ConnectionLimits) -> (String, String) {
+fn explain(limit: RejectionCause, budget: DescriptorBudget, limits: &ConnectionLimits) -> (String, String) {
     let files = format!("its limit of {} open files", budget.limit);
     let raise_files = "the limit on open files (ulimit -n, LimitNOFILE)";
     let (clients, setting) = if limits.clients < budget.max_connections {
@@ -46,21 +46,22 @@ fn explain(limit: ConnectionLimit, budget: DescriptorBudget, limits: &Connection
     };
     let find_clients = format!("Raise {setting}, or find the clients with `sloop cluster connections`.");
     match limit {
-        ConnectionLimit::Clients => (format!("clients have all of {clients}"), find_clients),
-        ConnectionLimit::Share => (format!("a token has used up its share of {clients}"), find_clients),
-        ConnectionLimit::Routing => (
+        RejectionCause::Clients => (format!("clients are using all of {clients}"), find_clients),
+        RejectionCause::Share => (format!("a token has used up its share of {clients}"), find_clients),
+        RejectionCause::Routing => (
             format!("it keeps the rest of {clients} for new clients"),
             format!("Clients work with fewer connections. To save their requests a hop, raise {setting}."),
         ),
-        ConnectionLimit::Http => (
+        RejectionCause::Http => (
             format!("a token's share of its {} HTTP connections is busy", limits.http.authenticated),
             format!("Send fewer concurrent requests, or raise memory and {raise_files}."),
         ),
-        ConnectionLimit::Peers => {
-            (format!("{files} allows only {} with other nodes", limits.peers), format!("Raise {raise_files}."))
-        }
-        ConnectionLimit::Unauthenticated => (
-            format!("too many had not finished their handshake, for its memory or {files}"),
+        RejectionCause::Peers => (
+            format!("{files} allows only {} connections to other nodes", limits.peers),
+            format!("Raise {raise_files}."),
+        ),
+        RejectionCause::Unauthenticated => (
+            format!("more handshakes were pending than its memory or {files} allows"),
             format!("Look for a connection flood, or raise {raise_files}."),
         ),
     }

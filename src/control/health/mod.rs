@@ -3,7 +3,7 @@
 //!
 //! Each node reports what only it can know (`report.rs`). The node that is asked collects the reports, works out which
 //! requests can reach a quorum in each partition (`availability.rs`), and explains the result (`rules.rs`).
-//! The readiness check compares the same result with that of the other nodes (`service.rs`).
+//! The readiness check compares the same result with that of the other nodes (`assessment.rs`).
 
 mod availability;
 mod connections;
@@ -13,10 +13,10 @@ pub mod monitor;
 pub mod readiness;
 mod report;
 mod rules;
-mod service;
+mod assessment;
 #[cfg(test)]
 mod tests;
 
+pub use self::assessment::AssessmentCache;
 pub(crate) use self::model::{NodeReport, Reports};
 pub(crate) use self::rules::assess;
-pub use self::service::ServiceCache;

@@ -46,7 +46,7 @@ pub(super) enum Disk {
 
 impl NodeReport {
     /// Returns the report of a node that works, but has no link to these members.
-    pub(super) fn of_links(unreachable: BTreeSet<String>) -> NodeReport {
+    pub(super) fn with_unreachable(unreachable: BTreeSet<String>) -> NodeReport {
         NodeReport { unreachable, ..NodeReport::default() }
     }
 }
@@ -75,7 +75,7 @@ impl Outage {
     }
 
     /// Returns whether more than half of the `partitions` have both default quorums.
-    pub(super) fn spares_most(&self, partitions: u16) -> bool {
+    pub(super) fn serves_most(&self, partitions: u16) -> bool {
         2 * self.reads.union(&self.writes).count() < usize::from(partitions)
     }
 
@@ -85,7 +85,7 @@ impl Outage {
     }
 
     /// Returns whether every request that fails in this outage also fails in the other.
-    pub(super) fn is_within(&self, other: &Outage) -> bool {
+    pub(super) fn is_subset(&self, other: &Outage) -> bool {
         self.reads.is_subset(&other.reads)
             && self.writes.is_subset(&other.writes)
             && self.linearizable.is_subset(&other.linearizable)

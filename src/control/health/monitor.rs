@@ -101,9 +101,9 @@ async fn poll_peers(node: &NodeContext, unreachable: &BTreeSet<String>) {
                 let mut stats = collect_stats(node, &View { members: reachable, ..View::clone(&view) }, |_| None).await;
                 stats.remove(&view.me);
                 let reports = stats.into_iter().map(|(peer, stats)| (peer, stats.health)).collect();
-                node.service.set_reports(unreachable.clone(), reports);
+                node.assessment.set_reports(unreachable.clone(), reports);
             } else if was_partitioned {
-                node.service.set_reports(unreachable.clone(), BTreeMap::new());
+                node.assessment.set_reports(unreachable.clone(), BTreeMap::new());
             }
             was_partitioned = is_partitioned;
             members = u32::try_from(view.members.len()).unwrap_or(u32::MAX);

@@ -14,9 +14,9 @@ use sloop_replication::ring::View;
 use sloop_runtime::metrics::heartbeat::{DirectoryFault, LinkState, Unresponsive};
 use sloop_wire::types::{CoreId, NodeId};
 
+use super::assessment::Alternative;
 use super::availability::peers;
 use super::finding::Kind;
-use super::service::Rival;
 use crate::link_failures::LinkFailure;
 use crate::node::{NodeContext, Phase};
 
@@ -192,10 +192,10 @@ pub(super) fn link_problem(node: &NodeContext, peer: NodeId) -> Option<(Kind, Li
 fn quorum_problem(node: &NodeContext) -> Option<Problem> {
     let view = &node.snapshot.borrow().view.clone()?;
     let unreachable = unreachable(node, view);
-    let service = node.service.get(view, &unreachable);
-    let better_peer = match service.defers_to? {
-        Rival::OtherSide => None,
-        Rival::Peer(peer) => Some(view.node_name(peer)),
+    let assessment = node.assessment.get(view, &unreachable);
+    let better_peer = match assessment.defers_to? {
+        Alternative::UnreachableNodes => None,
+        Alternative::Peer(peer) => Some(view.node_name(peer)),
     };
     let mut up = peers(view).filter(|peer| view.is_up(peer.node));
     let advice = match up.find_map(|peer| link_problem(node, peer.node)) {
@@ -205,7 +205,7 @@ fn quorum_problem(node: &NodeContext) -> Option<Problem> {
     };
     let members = view.layout.nodes();
     Some(Problem::NoQuorum {
-        failing: service.outage.count(),
+        failing: assessment.outage.count(),
         partitions: view.layout.partitions(),
         reachable: members.iter().filter(|member| can_reach(node, view, member.id)).count(),
         members: members.len(),

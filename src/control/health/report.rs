@@ -76,7 +76,7 @@ impl NodeReport {
             findings.extend(peers(view).filter_map(|peer| link_finding(node, view, peer)));
             unreachable = readiness::unreachable(node, view);
             if problems.iter().all(|problem| matches!(problem, Problem::NoQuorum { .. })) {
-                outage = node.service.get(view, &unreachable).reported_outage();
+                outage = node.assessment.get(view, &unreachable).reported_outage();
             }
         }
         NodeReport {

@@ -15,11 +15,11 @@ use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::NodeId;
 
+use super::assessment::Assessment;
 use super::availability::Availability;
 use super::finding::Kind;
 use super::model::{Disk, Outage};
 use super::report::load_findings;
-use super::service::Service;
 use super::{NodeReport, assess};
 use crate::timeseries::{CurrentStats, Sample, TimeSeries};
 
@@ -136,15 +136,15 @@ impl Cluster {
 
     /// Lets the running nodes exchange reports with their neighbors, and returns those that are ready.
     fn ready(&mut self) -> Vec<usize> {
-        let service = |cluster: &Cluster, index: usize| {
+        let assessment = |cluster: &Cluster, index: usize| {
             let others = cluster.neighbors(index).into_iter().filter(|i| *i != index);
             let reports = others.map(|i| (id(i), &cluster.reports[i])).collect();
-            Service::assess(&cluster.view_of(index), &cluster.reports[index].unreachable, &reports)
+            Assessment::assess(&cluster.view_of(index), &cluster.reports[index].unreachable, &reports)
         };
         for index in self.running() {
-            self.reports[index].outage = service(self, index).reported_outage();
+            self.reports[index].outage = assessment(self, index).reported_outage();
         }
-        self.running().into_iter().filter(|index| service(self, *index).defers_to.is_none()).collect()
+        self.running().into_iter().filter(|index| assessment(self, *index).defers_to.is_none()).collect()
     }
 
     fn says(&self, text: &str) -> bool {
@@ -273,7 +273,7 @@ fn check_readiness_under_cuts(step: usize) {
             let ready = cluster.ready();
             let outages: BTreeMap<usize, Outage> =
                 cluster.running().into_iter().map(|i| (i, cluster.outage(i))).collect();
-            assert!(!ready.is_empty() || !outages.values().any(|outage| outage.spares_most(partitions)), "{case}");
+            assert!(!ready.is_empty() || !outages.values().any(|outage| outage.serves_most(partitions)), "{case}");
             for (index, outage) in &outages {
                 let mut neighbors = cluster.neighbors(*index).into_iter();
                 let has_flawless_neighbor = neighbors.any(|i| outages[&i].count() == 0);

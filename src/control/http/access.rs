@@ -27,7 +27,7 @@ use super::budget::{Budget, PermitBody, Resource};
 use super::client_socket::ClientSocket;
 use super::{ApiError, AppState, PUBLIC_PATHS, Result, conditional};
 use crate::auth_failures;
-use crate::metrics::ConnectionLimit;
+use crate::metrics::RejectionCause;
 use crate::pool::Ticket;
 
 /// The head of a request that has been authenticated and authorized.
@@ -169,7 +169,7 @@ impl AppState {
         let ticket: &Arc<Ticket> = request.extensions().get().expect("the server adds the connection's ticket");
         ticket
             .authenticate(access.tenant())
-            .inspect_err(|_| self.node.metrics.record_rejection(ConnectionLimit::Http))?;
+            .inspect_err(|_| self.node.metrics.record_rejection(RejectionCause::Http))?;
         let socket = request.extensions().get().cloned().expect("the server adds the socket");
         Ok(Some(Requester { access, address: address(request), socket }))
     }

@@ -57,7 +57,7 @@ fn routing_connections_give_way_to_first_ones() {
         others.extend(fill(&node));
         others.len() == 16 - CLIENTS
     });
-    wait_for_finding(&node, &[], "clients have all of the 16 connections that max_connections allows");
+    wait_for_finding(&node, &[], "clients are using all of the 16 connections that max_connections allows");
     use_all_cores(&clients);
     assert!(rejections(&node, "routing") <= (4 * CLIENTS) as f64, "a client asks for each core only once");
 }

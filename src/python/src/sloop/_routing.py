@@ -18,7 +18,7 @@ MAX_TARGETS = 256
 # Bounds of the exponential backoff before reconnecting to a failed node.
 MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY = 0.1, 5.0
 # How long to wait before requesting a core again, after the connection ended up at another one or was rejected.
-CORE_DELAY = 30.0
+CORE_BACKOFF = 30.0
 # How many nodes from the ring to try, if no seed node responds.
 MAX_FALLBACK_ADDRESSES = 8
 # Shorter round trips occur within one site, and count as equal.
@@ -131,14 +131,14 @@ class Router:
         if reached is None:
             self._back_off(wanted.node, now)
         elif reached != wanted:
-            self._misassigned[wanted] = now + CORE_DELAY
+            self._misassigned[wanted] = now + CORE_BACKOFF
         else:
             self._misassigned.pop(wanted, None)
         self._routes.clear()
 
     def on_full(self, node: str, now: float) -> None:
         """Records that a node has had no room for a connection to a particular core."""
-        self._health[node].full_until = now + CORE_DELAY
+        self._health[node].full_until = now + CORE_BACKOFF
 
     def is_full(self, node: str, now: float) -> bool:
         """Returns whether a node has recently rejected a connection to a particular core."""

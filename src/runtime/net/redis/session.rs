@@ -245,7 +245,7 @@ impl Session {
 
     fn end_exec(&mut self, cx: Context, out: &mut BytesMut) {
         self.exec_time = None;
-        self.steps.push_executed();
+        self.steps.push_exec_end();
         self.steps.put_replies(out, self.client.protocol, cx.cluster_time);
     }
 
@@ -403,7 +403,7 @@ impl Session {
                     self.has_barrier = true;
                 } else {
                     self.steps.groups.plan(requests).map_err(Error::abort_exec)?;
-                    self.steps.push_exec(multi.count);
+                    self.steps.push_exec_start(multi.count);
                     self.steps.put_replies(out, self.client.protocol, cx.cluster_time);
                 }
                 self.exec_time = Some(cx.cluster_time);

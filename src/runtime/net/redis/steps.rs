@@ -87,9 +87,9 @@ enum Step {
     /// The reply of the oldest [`Gather`].
     Gathered,
     /// The start of an EXEC of this many commands.
-    Exec(usize),
+    ExecStart(usize),
     /// The end of that EXEC.
-    Executed,
+    ExecEnd,
 }
 
 /// The steps of one connection, each with the bytes that it counts against [`MAX_HELD_BYTES`], and the label of its
@@ -111,7 +111,7 @@ pub(super) struct Steps {
     /// The EXEC whose replies are next.
     transaction: Option<Transaction>,
     /// Whether a reply was truncated, so that no other may follow it.
-    is_cut_off: bool,
+    is_truncated: bool,
     /// Whether the session has yet to close the connection for that reason.
     pub(super) must_close: bool,
     pub(super) watched: Watched,
@@ -185,14 +185,14 @@ impl Steps {
         self.pipeline.push_finished((Step::Gathered, 0, self.command));
     }
 
-    /// Starts an EXEC. The replies until [`Steps::push_executed`] form its array, which has `commands` elements.
-    pub(super) fn push_exec(&mut self, commands: usize) {
-        self.pipeline.push_finished((Step::Exec(commands), 0, self.command));
+    /// Starts an EXEC. The replies until [`Steps::push_exec_end`] form its array, which has `commands` elements.
+    pub(super) fn push_exec_start(&mut self, commands: usize) {
+        self.pipeline.push_finished((Step::ExecStart(commands), 0, self.command));
     }
 
     /// Ends an EXEC. This must follow all steps of its last command.
-    pub(super) fn push_executed(&mut self) {
-        self.pipeline.push_finished((Step::Executed, 0, CommandId::EXEC.name()));
+    pub(super) fn push_exec_end(&mut self) {
+        self.pipeline.push_finished((Step::ExecEnd, 0, CommandId::EXEC.name()));
     }
 
     /// Returns the next request to run. Fewer run at once if each is expected to return
@@ -301,7 +301,7 @@ impl Steps {
     /// Handles the reply that has just been appended to `out`, from `start` on.
     #[inline]
     fn on_reply(&mut self, command: &'static str, out: &mut BytesMut, start: usize) {
-        if self.is_cut_off {
+        if self.is_truncated {
             out.truncate(start);
         } else if let Some(transaction) = &mut self.transaction {
             transaction.on_reply(out, start);
@@ -313,8 +313,8 @@ impl Steps {
     fn finish_transaction(&mut self, command: &'static str, out: &mut BytesMut) {
         let transaction = self.transaction.take().expect("an EXEC ends once");
         self.rejections.extend(transaction.rejection().map(|error| (command, error)));
-        if !self.is_cut_off && transaction.finish(out).is_err() {
-            self.is_cut_off = true;
+        if !self.is_truncated && transaction.finish(out).is_err() {
+            self.is_truncated = true;
             self.must_close = true;
         }
     }

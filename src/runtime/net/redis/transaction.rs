@@ -22,7 +22,7 @@ pub(super) struct Transaction {
 
 /// A transaction has failed after a part of its reply was sent. Only closing the connection can report that.
 #[derive(Debug)]
-pub(super) struct CutOff;
+pub(super) struct Truncated;
 
 impl Transaction {
     /// Starts the reply to an EXEC of this many commands.
@@ -79,11 +79,11 @@ impl Transaction {
     }
 
     /// Appends the rest of the reply, once all commands have run.
-    pub(super) fn finish(mut self, out: &mut BytesMut) -> Result<(), CutOff> {
+    pub(super) fn finish(mut self, out: &mut BytesMut) -> Result<(), Truncated> {
         match self.failure.take() {
             None => self.release(out),
-            Some(_) if self.is_released => return Err(CutOff),
-            Some(error) if self.may_have_written => error.fail_exec().put(out),
+            Some(_) if self.is_released => return Err(Truncated),
+            Some(error) if self.may_have_written => error.uncertain_exec().put(out),
             Some(error) => error.abort_exec().put(out),
         }
         Ok(())

@@ -85,7 +85,11 @@ fn readiness_follows_a_cut_within_five_seconds() {
 }
 
 fn cut_five_nodes(timing: Timing) {
-    let cluster = TestCluster::with_proxies(5, &[]);
+    // If three nodes joined the first two at once, those two would share most partitions, and be the side that serves.
+    let mut cluster = TestCluster::with_proxies(3, &[]);
+    cluster.add();
+    cluster.add();
+    cluster.wait_until_stable();
     let ready = || (0..5).filter(|index| cluster.node(*index).is_ready()).collect::<Vec<_>>();
     for (side, other_side) in [(&[0][..], &[3, 4][..]), (&[0, 1], &[2, 3, 4])] {
         eventually("all nodes are ready", || ready().len() == 5);

@@ -323,7 +323,7 @@ impl Generator {
 
     /// Returns a pipeline of commands, which ends outside a MULTI.
     fn pipeline(&mut self) -> Vec<Vec<String>> {
-        let mut commands = Vec::new();
+        let mut commands: Vec<Vec<String>> = Vec::new();
         for _ in 0..self.pick(&[1, 10, 100, 200]) {
             let mut args = Vec::new();
             let template = self.pick(TEMPLATES);
@@ -337,11 +337,9 @@ impl Generator {
                 }
             }
             // In a transaction, sloop rejects an unknown script as soon as it is queued.
-            let is_boundary =
-                |args: &&Vec<String>| args.len() == 1 && ["MULTI", "EXEC", "DISCARD"].contains(&&*args[0]);
-            if template.starts_with("EVALSHA")
-                && commands.iter().rfind(is_boundary).is_some_and(|args| args[0] == "MULTI")
-            {
+            let bare_names = commands.iter().filter(|args| args.len() == 1).map(|args| args[0].to_uppercase());
+            let boundary = bare_names.rev().find(|name| ["MULTI", "EXEC", "DISCARD"].contains(&name.as_str()));
+            if template.starts_with("EVALSHA") && boundary.is_some_and(|name| name == "MULTI") {
                 continue;
             }
             // Redis 7.2 has added an option to these.

@@ -113,6 +113,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'sloop_health_finding{job="sloop", finding="node_slow", level="warning", member="n2"}'
+        values: "0 1x20"
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="SloopNodeSlow"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - series: 'sloop_store_rebuilds_total{job="sloop"}'
         values: "0 1x20"
     promql_expr_test:

@@ -36,6 +36,12 @@ groups:
         labels: {severity: page}
         annotations: {summary: "{{ $labels.member }} is down."}
 
+      - alert: SloopNodeSlow
+        expr: max by (job, member) (sloop_health_finding{finding="node_slow"}) > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations: {summary: "{{ $labels.member }} is slow: `sloop cluster status` gives the cause."}
+
       - alert: SloopNodeCritical
         expr: max by (job, member, finding) (sloop_health_finding{level="critical", member!=""}) > 0
         for: 1m
@@ -44,7 +50,8 @@ groups:
 
       - alert: SloopNodeWarning
         expr: >
-          max by (job, member, finding) (sloop_health_finding{level="warning", member!="", finding!="node_down"}) > 0
+          max by (job, member, finding)
+          (sloop_health_finding{level="warning", member!="", finding!~"node_down|node_slow"}) > 0
         for: 10m
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.member }} has the finding {{ $labels.finding }}: see `sloop cluster status`."}

@@ -520,6 +520,7 @@ fn membership_config(
         persisted: Some(plan.state),
         replication: config.replication,
         auto_join: config.auto_join,
+        announces_slowness: !config.test_options.no_sac,
         seeds,
         seed: entropy::random_u64(),
     }
@@ -544,6 +545,7 @@ fn node_config(config: &Config, identity: NewIdentity, reload: &Reloader) -> Nod
         hinted_handoff: !config.test_options.no_hints,
         disk_delay: config.test_options.disk_delay.clone(),
         hedge_percent: config.hedge_percent,
+        avoids_slow_nodes: !config.test_options.no_sac,
         tombstone_grace: config.tombstone_grace,
     }
 }

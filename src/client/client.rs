@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use futures_util::future::join_all;
 use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Reply, Request, RingNode, VersionList};
 use sloop_wire::ring::LayoutId;
+use sloop_wire::timeouts::CLIENT_PROBE_TIMEOUT;
 use sloop_wire::types::{Key, NodeId, OperationId};
 use tokio::sync::{Semaphore, mpsc, watch};
 
@@ -195,15 +196,18 @@ impl Client {
     /// Creates a client that is connected only to `node`.
     async fn connect_to_node(&self, node: &RingNode) -> Result<Client> {
         let failed = |reason| Error::connection(&format!("{} at {}", node.name, node.address), reason, false);
-        if !node.is_up {
-            return Err(failed("it is down"));
-        }
         if is_unroutable(node.address) {
             return Err(failed("its address is unknown: set `advertise` on that node"));
         }
         let nodes = vec![node.address.to_string()];
         let config = ClientConfig { nodes, core: None, routing: false, ..self.shared.config.clone() };
-        let client = config.connect().await?;
+        let client = if node.is_up {
+            config.connect().await?
+        } else {
+            // The ring does not distinguish a slow node from one that is down.
+            let connected = tokio::time::timeout(CLIENT_PROBE_TIMEOUT, config.connect()).await;
+            connected.ok().and_then(Result::ok).ok_or_else(|| failed("it is down"))?
+        };
         let is_same_node = client.shared.table.borrow().default_target.is_some_and(|target| target.node == node.id);
         if is_same_node { Ok(client) } else { Err(failed("a different node is listening on its address")) }
     }

@@ -109,7 +109,7 @@ impl Topology {
         replicas.into_iter().map(|(_, replica)| replica).collect()
     }
 
-    /// Returns whether a node is in the layout and not down.
+    /// Returns whether a node is in the layout and neither down nor slow.
     pub fn is_up(&self, node: NodeId) -> bool {
         self.node(node).is_some_and(|node| node.is_up)
     }

@@ -169,11 +169,13 @@ impl RoutingTable {
         self.connections.iter().any(|(target, handle)| !nodes.contains(&target.node) && handle.is_usable())
     }
 
-    /// Returns the replicas of a request's partition, or nothing if the ring is not known yet.
+    /// Returns the replicas of a request's partition that are up, or nothing if the ring is not known yet.
     pub(super) fn replicas(&self, request: &ClientRequest) -> impl Iterator<Item = NodeId> {
         self.routing_partition(request)
             .into_iter()
-            .flat_map(|(topology, partition)| topology.replicas(partition))
+            .flat_map(|(topology, partition)| {
+                topology.replicas(partition).filter(|replica| topology.is_up(replica.node))
+            })
             .map(|replica| replica.node)
     }
 

@@ -327,6 +327,8 @@ mod tests {
                 liveness: Liveness::Up,
                 rtt: Duration::ZERO,
                 proximity: sloop_replication::ring::Proximity::SameZone,
+                slowness: None,
+                is_demoted: false,
             };
             let node = LayoutNode { id: NodeId::from_name("node-a"), data_dir_id: 1, zone: "a".into(), weight: 1 };
             let layout = Layout::bootstrap(a.node.ring.partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, node);

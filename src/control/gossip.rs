@@ -15,7 +15,7 @@ use sloop_replication::membership::{
     ClusterState, CommandId, Effect, ExchangeError, Input, MemberRequestId, Membership, MembershipConfig,
     MembershipEvent, NodeRejection, PersistedState, PlannedLoad, Transport,
 };
-use sloop_replication::ring::{Liveness, View};
+use sloop_replication::ring::{Liveness, Resource, Slowness, View};
 use sloop_runtime::entropy;
 use sloop_runtime::worker::mailbox::Notice;
 use sloop_wire::types::{Instant, NodeId};
@@ -163,6 +163,7 @@ impl Gossip {
                     }
                     Notice::CleanedUp { core, layout_id } => Input::CleanedUp { core, layout_id },
                     Notice::RolledBack => Input::RolledBack,
+                    Notice::Lags { core, lags } => Input::Lags { core, lags },
                 }),
                 () = sleep(wait) => {}
             }
@@ -401,6 +402,10 @@ fn log_event(event: MembershipEvent) {
             tracing::debug!(%name, "a member does not respond")
         }
         MembershipEvent::Liveness { name, liveness: Liveness::Down } => tracing::warn!(%name, "a member is down"),
+        MembershipEvent::Slowness { name, slowness: Some(Slowness { resource, core, lag_ms, .. }) } => {
+            tracing::warn!(%name, cause = resource.map(Resource::name), %core, lag_ms, "a member is slow")
+        }
+        MembershipEvent::Slowness { name, slowness: None } => tracing::info!(%name, "a member is no longer slow"),
         MembershipEvent::Staged { name } => tracing::info!(%name, "a node has joined"),
         MembershipEvent::ChangeCompleted { layout_id, nodes } => {
             let hash = format!("{:016x}", layout_id.hash);

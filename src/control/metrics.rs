@@ -11,7 +11,7 @@ use rustix::fs::statvfs;
 use sloop_admin_api::health::{ClusterHealth, Finding};
 use sloop_lsm::{DiskSpace, LsmStats};
 use sloop_replication::codec::gossip::DropReason;
-use sloop_replication::ring::{ChangeStep, Liveness, View};
+use sloop_replication::ring::{ChangeStep, Liveness, Resource, View};
 use sloop_runtime::disk_threads::maintenance::StoreHealth;
 use sloop_runtime::io::IoBackend;
 use sloop_runtime::metrics::lsm::LsmMetrics;
@@ -258,6 +258,12 @@ impl Metrics {
         }));
         for member in view.members.iter().filter(|member| member.node != view.me) {
             self.set_rtt(&member.name, member.rtt);
+        }
+        let slowness = view.member(view.me).and_then(|own| own.slowness);
+        for resource in Resource::ALL.map(Some).into_iter().chain([None]) {
+            let is_cause = slowness.is_some_and(|slowness| slowness.resource == resource);
+            let labels = self.node.with("cause", resource.map_or("restart", Resource::name));
+            labels.gauge("sloop_node_slow", "1 while this node is slow for this cause.").set(u8::from(is_cause));
         }
         // A member's clock offset is unknown while it is down.
         for member in view.members.iter().filter(|member| member.liveness == Liveness::Down) {

@@ -31,6 +31,7 @@ pub type PeerCore = (NodeId, CoreId);
 #[derive(Debug, Default)]
 pub struct PeerTracker {
     cores: BTreeMap<PeerCore, Peer>,
+    ignores_delays: bool,
 }
 
 #[derive(Debug, Default)]
@@ -69,6 +70,8 @@ pub struct Rank {
     /// The band of the RTT. For a slow replica it includes the latency, so that a healthy one is preferred only if its
     /// response would arrive no later.
     band: u32,
+    /// Whether the whole cluster avoids the node. `is_slow` is only this tracker's opinion.
+    pub is_demoted: bool,
     is_slow: bool,
     /// Whether the replica is known to have missed writes. It is then busy catching up, probably with cold caches.
     pub is_behind: bool,
@@ -84,6 +87,7 @@ impl Rank {
         is_unreachable: true,
         is_unresponsive: true,
         band: u32::MAX,
+        is_demoted: true,
         is_slow: true,
         is_behind: true,
         proximity: Proximity::Remote,
@@ -93,8 +97,16 @@ impl Rank {
 }
 
 impl PeerTracker {
+    /// Creates a tracker to which every connected peer is healthy, as a baseline for comparison.
+    pub fn ignoring_delays() -> PeerTracker {
+        PeerTracker { ignores_delays: true, ..PeerTracker::default() }
+    }
+
     /// Records a request to a peer core. `due_at` is the time of sending plus the round trips that the request needs.
     pub fn on_request(&mut self, peer: PeerCore, due_at: Instant) {
+        if self.ignores_delays {
+            return;
+        }
         let peer = self.cores.entry(peer).or_default();
         peer.waiting_since = Some(peer.waiting_since(due_at).map_or(due_at, |since| since.min(due_at)));
         peer.forget_at = None;
@@ -123,6 +135,9 @@ impl PeerTracker {
 
     /// Records that a peer core has not responded to a read within the hedge delay.
     pub fn on_late(&mut self, peer: PeerCore) {
+        if self.ignores_delays {
+            return;
+        }
         let peer = self.cores.entry(peer).or_default();
         peer.slowness = (peer.slowness + LATE_PENALTY).min(MAX_SLOWNESS);
         peer.is_slow |= peer.slowness >= SLOW_THRESHOLD;
@@ -215,6 +230,7 @@ impl PeerTracker {
             is_unreachable: known.is_some_and(|known| known.is_disconnected),
             is_unresponsive: health == Health::Unresponsive,
             band: Distance::new(delay, proximity).band,
+            is_demoted: false,
             is_slow: health == Health::Slow,
             is_behind: false,
             proximity,

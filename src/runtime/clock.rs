@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use rustix::time::{ClockId, clock_gettime};
 use sloop_wire::types::{Instant, Now, WallTime};
 
 /// The monotonic clock and the wall clock of one process. All copies agree, so workers can exchange deadlines.
@@ -27,4 +28,9 @@ impl Clock {
         let wall = WallTime(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX));
         Now { instant: self.instant(), wall }
     }
+}
+
+/// Returns the CPU time that the calling thread has used.
+pub(crate) fn thread_cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }

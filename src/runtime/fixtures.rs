@@ -212,6 +212,8 @@ pub(super) fn view(others: &[(&str, SocketAddr, ShardMap)]) -> Arc<View> {
         liveness: Liveness::Up,
         rtt: std::time::Duration::ZERO,
         proximity: sloop_replication::ring::Proximity::SameZone,
+        slowness: None,
+        is_demoted: false,
     };
     let local = member("node-a", ([127, 0, 0, 1], 1).into(), CORES);
     let mut members: Vec<Member> = others.iter().map(|(name, address, cores)| member(name, *address, *cores)).collect();

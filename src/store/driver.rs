@@ -113,12 +113,14 @@ impl ShardDriver {
     }
 
     /// Queues the load sample for the period since the last tick, followed by a new tick.
-    pub fn on_tick(&mut self) {
+    /// `cpu_time` is what the shard's thread has used so far.
+    pub fn on_tick(&mut self, cpu_time: Duration) {
         let sample = LoadSample {
             is_disk_behind: !self.engine.write_delay().is_zero(),
             is_store_full: self.engine.admit().is_err(),
             is_out_of_space: self.engine.is_out_of_space(),
             is_disk_full: self.engine.admit() == Err(AdmissionError::DiskFull),
+            cpu_time,
             ..std::mem::take(&mut self.sample)
         };
         self.pause_transfers(sample.pauses_transfers);

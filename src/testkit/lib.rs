@@ -145,6 +145,8 @@ impl TestCluster {
                 liveness: Liveness::Down,
                 rtt: std::time::Duration::ZERO,
                 proximity: sloop_replication::ring::Proximity::SameZone,
+                slowness: None,
+                is_demoted: false,
             });
             cluster.restart(index).await?;
         }

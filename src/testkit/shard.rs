@@ -74,6 +74,7 @@ impl InMemoryShard {
                     | Effect::CheckTree { .. }
                     | Effect::CleanedUp { .. }
                     | Effect::RolledBack
+                    | Effect::Lags(_)
                     | Effect::StepCompleted { .. } => {
                         unreachable!("a standalone node has no peers")
                     }

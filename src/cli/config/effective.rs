@@ -86,6 +86,8 @@ pub(crate) struct Config {
 pub(crate) struct TestOptions {
     /// `--no-hints`: stores only the hints that count towards W.
     pub(crate) no_hints: bool,
+    /// `--no-sac`: neither hedges nor avoids slow nodes, as a baseline for experiments.
+    pub(crate) no_sac: bool,
     /// `--fifo-repairs`: repairs the oldest divergence first, as a baseline for experiments.
     pub(crate) repair_order: RepairOrder,
     /// `--disk-delay`: a file that contains the latency to add to each WAL write, in milliseconds.

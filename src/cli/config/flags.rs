@@ -36,6 +36,7 @@ impl FromArgs for Serve {
                 "--config" => serve.file = Some(parse_path(&value()?).map_err(|why| format!("--config: {why}\n"))?),
                 "--end-with-stdin" => serve.exit_on_stdin_eof = true,
                 "--no-hints" => serve.test_options.no_hints = true,
+                "--no-sac" => serve.test_options.no_sac = true,
                 "--disk-delay" => serve.test_options.disk_delay = Some(value()?.into()),
                 "--fifo-repairs" => serve.test_options.repair_order = RepairOrder::Fifo,
                 _ => {

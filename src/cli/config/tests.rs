@@ -480,6 +480,7 @@ fn weak_settings_cause_warnings() {
         ("--scrub-interval never", "corruption"),
         ("--no-hints", "--no-hints"),
         ("--fifo-repairs", "--fifo-repairs"),
+        ("--no-sac", "--no-sac"),
         ("--disk-delay file", "--disk-delay"),
     ] {
         assert!(warnings(flags).contains(expected), "{flags}: {}", warnings(flags));

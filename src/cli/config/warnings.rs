@@ -87,9 +87,10 @@ impl Config {
 
 impl TestOptions {
     fn warnings(&self) -> impl Iterator<Item = String> {
-        let TestOptions { no_hints, repair_order, disk_delay } = self;
+        let TestOptions { no_hints, no_sac, repair_order, disk_delay } = self;
         let options = [
             (*no_hints, "--no-hints leaves replicas without the writes that they miss until a repair"),
+            (*no_sac, "--no-sac makes requests wait for slow nodes"),
             (*repair_order == RepairOrder::Fifo, "--fifo-repairs delays urgent repairs"),
             (disk_delay.is_some(), "--disk-delay slows down every write"),
         ];

@@ -32,6 +32,7 @@ impl Kind {
     pub(super) const PARTITIONS_UNDER_REPLICATED: Kind = Kind("partitions_under_replicated", Warning, UNCONVERGED);
     pub(super) const NODE_DOWN: Kind = Kind("node_down", Warning, DEGRADED);
     pub(super) const NODE_SUSPECT: Kind = Kind("node_suspect", Warning, DEGRADED);
+    pub(super) const NODE_SLOW: Kind = Kind("node_slow", Warning, &[]);
     pub(super) const NO_REPORT: Kind = Kind("no_report", Warning, DEGRADED);
     pub(super) const UNREACHABLE: Kind = Kind("unreachable", Warning, DEGRADED);
     pub(super) const LINK_DISCONNECTED: Kind = Kind("link_disconnected", Warning, DEGRADED);

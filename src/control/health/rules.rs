@@ -9,7 +9,7 @@ use sloop_replication::ids::ClusterVersion;
 use sloop_replication::limits::LATE_WRITE_MARGIN;
 use sloop_replication::membership::ClockOffset;
 use sloop_replication::quorum::Quorums;
-use sloop_replication::ring::View;
+use sloop_replication::ring::{Resource, Slowness, View};
 use sloop_wire::types::NodeId;
 
 use super::availability::Availability;
@@ -46,6 +46,7 @@ pub(crate) fn assess(
     findings.extend(rules.layout_change());
     for node in nodes {
         findings.extend(rules.membership(node));
+        findings.extend(rules.slowness(node));
         findings.extend(rules.reported(node));
     }
     findings.extend(rules.under_replicated(partitions.under_replicated, availability.wanted_replicas()));
@@ -159,6 +160,29 @@ impl Rules<'_> {
             }
         }
         findings
+    }
+
+    /// Reports a node that has announced that it lags.
+    fn slowness(&self, node: &MemberStatus) -> Option<Finding> {
+        let member = self.view.member(id(node))?;
+        let Slowness { resource, core, lag_ms, is_avoidable } = member.slowness?;
+        let (part, wait, advice) = match resource? {
+            Resource::Cpu => ("CPU", "to run", "Check its CPU quota, steal time and swap, and other processes."),
+            Resource::DiskWrites => ("disk", "per fsync", "Check the disk, its IOPS limit, and what else uses it."),
+            Resource::DiskReads => ("disk", "per read", "Check the disk, its IOPS limit, and the node's memory."),
+            Resource::Network => (
+                "network",
+                "per round trip",
+                "Check for packet loss and delay. If the node is far away, give it its own region.",
+            ),
+        };
+        let effect = match (member.is_demoted, is_avoidable) {
+            (true, _) => "Requests prefer other replicas.",
+            (false, true) => "Too many nodes are slow for requests to avoid them.",
+            (false, false) => "No other replica is near enough to take its requests.",
+        };
+        let cause = format!("Core {core} has waited about {lag_ms} ms {wait}, far longer than other nodes. {effect}");
+        Some(Kind::NODE_SLOW.of_node(&node.name, &format!("has a slow {part}"), cause, advice))
     }
 
     /// Reports a node that is down or suspect, or has sent no report.

@@ -84,12 +84,25 @@ pub(super) async fn ready(State(state): State<Arc<AppState>>) -> Response {
     health(&problems)
 }
 
+/// Like [`ready`], but also fails while clients should avoid this node because it is slow.
+pub(super) async fn fast(State(state): State<Arc<AppState>>) -> Response {
+    if !state.view().is_ok_and(|view| view.is_hidden_from_clients(view.me)) {
+        return ready(State(state)).await;
+    }
+    let message = "the node is slow, or has just restarted".to_owned();
+    respond(vec![FailedCheck { name: "node_slow", message, advice: "If this lasts, see `sloop cluster status`." }])
+}
+
 /// Responds to a health check, which fails if there is any problem.
 pub(super) fn health(problems: &[Problem]) -> Response {
     let problems: Vec<_> = problems
         .iter()
         .map(|problem| FailedCheck { name: problem.name(), message: problem.to_string(), advice: problem.advice() })
         .collect();
+    respond(problems)
+}
+
+fn respond(problems: Vec<FailedCheck>) -> Response {
     let (code, status) = match problems.first() {
         None => (StatusCode::OK, "ok".to_owned()),
         Some(first) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}. {}", first.message, first.advice)),

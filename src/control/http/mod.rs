@@ -76,7 +76,7 @@ const MEMORY_DIVISOR: usize = 8;
 const MAX_ADMIN_REQUESTS: usize = 32;
 
 /// The paths of the health checks, which need no access token.
-const PUBLIC_PATHS: [&str; 3] = ["/admin/health", "/health/live", "/health/ready"];
+const PUBLIC_PATHS: [&str; 4] = ["/admin/health", "/health/fast", "/health/live", "/health/ready"];
 
 const JSON: &str = "application/json";
 const RAW: &str = "application/octet-stream";
@@ -133,6 +133,7 @@ pub fn unready_router(phase: Phase) -> Router {
     Router::new()
         .route("/health/live", get(async || admin::health(&[])))
         .route("/health/ready", ready.clone())
+        .route("/health/fast", ready.clone())
         .route("/admin/health", ready)
         .merge(dashboard::files())
         .fallback(move || async move { ApiError::NotReady(phase) })
@@ -215,6 +216,7 @@ fn routes() -> Vec<(&'static str, Policy, MethodRouter<Arc<AppState>>)> {
         ("/debug/siblings/{*key}", Policy::Authenticated, siblings),
         ("/health/live", Policy::Authenticated, get(admin::live)),
         ("/health/ready", Policy::Authenticated, get(admin::ready)),
+        ("/health/fast", Policy::Authenticated, get(admin::fast)),
         ("/admin/health", Policy::Authenticated, get(admin::ready)),
         ("/admin/info", Policy::Authenticated, get(admin::info)),
         ("/admin/cluster", Policy::Cluster, get(cluster::cluster)),

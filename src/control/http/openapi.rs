@@ -262,6 +262,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
             .errors(READ),
         health("/health/live", "live", "Check that all workers are responsive.", "the node is alive"),
         health("/health/ready", "ready", "Check whether the node should get requests.", "the node is ready"),
+        health("/health/fast", "fast", "Check that the node is ready and not slow.", "clients need not avoid the node"),
         health("/admin/health", "health", "Alias of /health/ready.", "the node is ready"),
         node("/admin/info", "info", "Show the node's name, version and cluster.").response(200, "the node", &info),
         node("/admin/anti-entropy/merkle-snapshot", "merkleSnapshot", "Build the Merkle tree of a token range.")

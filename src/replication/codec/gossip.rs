@@ -5,18 +5,25 @@
 //! header = "SLGP"  cluster version u16  cluster u128  nonce 24 bytes
 //! body   = sender u64  layout (number u64, hash u64)  table digest u64  watermark u32
 //!          timestamps (sent at u64, echo u64, echo received at u64, cluster time u64 or 0)
+//!          from cluster version 3: lags
 //!          SWIM payload (up to the end)
+//! lags   = for each resource: ms + 1 u16, or 0 if unknown
+//!          cause u8 (0 not slow, 1 restart, 2 + resource)  core u16  ms u16  avoidable u8
 //! ```
+//! A packet whose payload leaves no room for the lags has the format of version 2. The limit on payloads cannot shrink
+//! instead, because SWIM also applies it to those that it receives from older nodes.
+//!
 //! A node drops packets that have a newer cluster version, belong to another cluster, or fail authentication.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sloop_wire::codec::{DecodeError, Reader, put_u64s};
+use sloop_wire::codec::{DecodeError, Reader, put_u64s, unknown_tag};
 use sloop_wire::ring::LayoutId;
-use sloop_wire::types::{ClusterId, NodeId, WallTime};
+use sloop_wire::types::{ClusterId, CoreId, NodeId, WallTime};
 
 use super::auth::{NONCE_BYTES, Secret, TAG_BYTES};
 use crate::ids::ClusterVersion;
 use crate::membership::{MAX_SWIM_PAYLOAD_BYTES, Packet, Timestamps};
+use crate::ring::{LagReport, Lags, Resource, Slowness};
 
 const MAGIC: &[u8; 4] = b"SLGP";
 
@@ -25,6 +32,8 @@ pub const HEADER_BYTES: usize = 4 + 2 + 16 + NONCE_BYTES;
 
 /// Size of the encrypted fields before the payload.
 const FIELDS_BYTES: usize = 8 + 16 + 8 + 4 + 32;
+
+const LAG_REPORT_BYTES: usize = 2 * Resource::ALL.len() + 6;
 
 /// Maximum size of a packet in bytes. With the IPv6 (40 bytes) and UDP (8 bytes) headers, it fills the minimum IPv6 MTU
 /// of 1,280 bytes, so it is never fragmented.
@@ -47,20 +56,54 @@ pub enum DropReason {
 
 /// Encodes and encrypts a packet. Each packet needs a new random `nonce`.
 pub fn encode_packet(cluster: ClusterId, packet: &Packet, secret: &Secret, nonce: &[u8; NONCE_BYTES]) -> Bytes {
-    let mut out = BytesMut::with_capacity(HEADER_BYTES + FIELDS_BYTES + packet.payload.len() + TAG_BYTES);
+    let bytes = HEADER_BYTES + FIELDS_BYTES + LAG_REPORT_BYTES + packet.payload.len() + TAG_BYTES;
+    let (version, lag_report) = match packet.lag_report {
+        Some(report) if bytes <= MAX_PACKET_BYTES => (packet.version, Some(report)),
+        _ => (packet.version.min(ClusterVersion::SECOND), None),
+    };
+    let mut out = BytesMut::with_capacity(bytes);
     out.put_slice(MAGIC);
-    out.put_u16_le(packet.version.0);
+    out.put_u16_le(version.0);
     out.put_u128_le(cluster.0);
     out.put_slice(nonce);
     put_u64s(&mut out, &[packet.sender.0, packet.layout.number, packet.layout.hash, packet.table_digest]);
     out.put_u32_le(packet.watermark);
     let Timestamps { sent_at, echo, echo_received_at, cluster_time } = packet.timestamps;
     put_u64s(&mut out, &[sent_at.0, echo.0, echo_received_at.0, cluster_time.map_or(0, |time| time.0)]);
+    if let Some(report) = lag_report {
+        put_lag_report(&mut out, report);
+    }
     out.put_slice(&packet.payload);
     let (header, body) = out.split_at_mut(HEADER_BYTES);
     let tag = secret.encrypt(nonce, header, body);
     out.put_slice(&tag);
     out.freeze()
+}
+
+fn put_lag_report(out: &mut BytesMut, LagReport { lags, slowness }: LagReport) {
+    for lag in lags {
+        out.put_u16_le(lag.map_or(0, |ms| ms.saturating_add(1)));
+    }
+    let Some(Slowness { resource, core, lag_ms, is_avoidable }) = slowness else { return out.put_bytes(0, 6) };
+    out.put_u8(resource.map_or(1, |resource| 2 + resource as u8));
+    out.put_u16_le(core.0);
+    out.put_u16_le(lag_ms);
+    out.put_u8(is_avoidable.into());
+}
+
+fn get_lag_report(from: &mut Reader) -> Result<LagReport, DecodeError> {
+    let mut lags = Lags::default();
+    for lag in &mut lags {
+        *lag = from.u16("lag")?.checked_sub(1);
+    }
+    let cause = from.u8("cause")?;
+    let resource = match cause {
+        0 | 1 => None,
+        _ => Some(*Resource::ALL.get(usize::from(cause - 2)).ok_or_else(|| unknown_tag("cause", cause))?),
+    };
+    let core = CoreId(from.u16("core")?);
+    let slowness = Slowness { resource, core, lag_ms: from.u16("lag")?, is_avoidable: from.flag("avoidable")? };
+    Ok(LagReport { lags, slowness: (cause > 0).then_some(slowness) })
 }
 
 /// Returns the cluster id in a packet's header, without authenticating it.
@@ -108,8 +151,9 @@ fn decode_body(version: ClusterVersion, body: &[u8]) -> Result<Packet, DecodeErr
         echo_received_at: time()?,
         cluster_time: Some(time()?).filter(|time| time.0 > 0),
     };
+    let lag_report = if version >= ClusterVersion::THIRD { Some(get_lag_report(&mut from)?) } else { None };
     let payload = Bytes::copy_from_slice(from.take("payload", from.remaining())?);
-    Ok(Packet { version, sender, layout, table_digest, watermark, payload, timestamps })
+    Ok(Packet { version, sender, layout, table_digest, watermark, payload, timestamps, lag_report })
 }
 
 #[cfg(test)]
@@ -136,6 +180,7 @@ mod tests {
             watermark: 12,
             payload: payload.into(),
             timestamps,
+            lag_report: None,
         }
     }
 
@@ -167,6 +212,22 @@ mod tests {
     #[test]
     fn encoding_matches_golden_bytes() {
         assert_eq!(hex::encode(encoded(vec![5, 6])), GOLDEN);
+    }
+
+    #[test]
+    fn lags_are_sent_if_they_fit() {
+        let slowness = Slowness { resource: Some(Resource::Network), core: CoreId(3), lag_ms: 40, is_avoidable: true };
+        let report = LagReport { lags: [Some(0), Some(2), None, Some(41)], slowness: Some(slowness) };
+        let mut golden = BytesMut::new();
+        put_lag_report(&mut golden, report);
+        assert_eq!(hex::encode(golden), "0100030000002a00050300280001");
+        let room = MAX_SWIM_PAYLOAD_BYTES - LAG_REPORT_BYTES;
+        for (length, expected) in [(room, Some(report)), (room + 1, None)] {
+            let sent = Packet { version: ClusterVersion::THIRD, lag_report: Some(report), ..packet(vec![7; length]) };
+            let bytes = encode_packet(CLUSTER, &sent, &secret(), &[11; NONCE_BYTES]);
+            let received = decode_packet(CLUSTER, &bytes, &secret()).unwrap();
+            assert_eq!((received.lag_report, received.payload), (expected, sent.payload));
+        }
     }
 
     #[test]

@@ -129,6 +129,7 @@ const PROMISE: u8 = 0xc1;
 const READS_USE_LAYOUT: u8 = 1;
 const IS_RESTRICTED: u8 = 2;
 const HAS_TIME: u8 = 4;
+const IS_SECOND_HOP: u8 = 8;
 
 const IS_HINT: u8 = 1;
 const HAS_REPLACED: u8 = 2;
@@ -207,7 +208,8 @@ pub fn encode_peer_request(
         out.put_u8(
             flag(sender.reads_use_layout, READS_USE_LAYOUT)
                 | flag(sender.is_restricted, IS_RESTRICTED)
-                | flag(sender.time_upper_bound.is_some(), HAS_TIME),
+                | flag(sender.time_upper_bound.is_some(), HAS_TIME)
+                | flag(sender.is_second_hop, IS_SECOND_HOP),
         );
         out.put_u32_le(sender.gc_round);
         out.put_u32_le(timeout_ms);
@@ -304,7 +306,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let body = &mut frame.body;
     let layout = get_layout_id(body)?;
-    let flags = body.flags("flags", READS_USE_LAYOUT | IS_RESTRICTED | HAS_TIME)?;
+    let flags = body.flags("flags", READS_USE_LAYOUT | IS_RESTRICTED | HAS_TIME | IS_SECOND_HOP)?;
     let (gc_round, timeout_ms) = (body.u32("round")?, body.u32("timeout")?);
     let sender = SenderState {
         layout,
@@ -312,6 +314,7 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
         is_restricted: flags & IS_RESTRICTED != 0,
         gc_round,
         time_upper_bound: if flags & HAS_TIME == 0 { None } else { Some(WallTime(body.u64("time")?)) },
+        is_second_hop: flags & IS_SECOND_HOP != 0,
     };
     let request = match frame.kind {
         MERGE => PeerRequest::Merge(get_merge(body)?),

@@ -71,10 +71,11 @@ impl GatewayRoutes {
     ) -> Option<(NodeId, Box<[NodeId]>)> {
         let now = state.now.instant;
         let view = &*state.view;
-        // An unresponsive replica would hold back the responses of its region. But a large value may itself have
+        // A slow or unresponsive replica would hold back the responses of its region. But a large value may itself have
         // congested the link, and must not be sent several times because of that.
         let may_share = |node: &NodeId| {
             view.region_of(*node) != view.region_of(view.me)
+                && (versions.is_large() || !view.is_demoted(*node))
                 && state.verdict(partition, *node).unless_bulk(versions.is_large()) < Verdict::Late
         };
         let remote: Nodes = replicas.iter().copied().filter(may_share).collect();

@@ -12,6 +12,7 @@ pub mod store;
 pub mod tenant;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use sloop_wire::message::{Outcome, Request};
@@ -22,7 +23,7 @@ use smallvec::SmallVec;
 use super::causality::{AcceptorRecord, Replacement, VersionSet};
 use super::merkle::{LeafDelta, LeafSet};
 use super::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
-use super::ring::{ChangeStep, View};
+use super::ring::{ChangeStep, CoreLags, View};
 use crate::causality::deletion::{QueuePage, QueueRange};
 use crate::causality::entries::EncodedEntries;
 use crate::ids::{LoadId, Lsn, PeerRequestId, RequestId, ScanId, TicketId};
@@ -106,6 +107,8 @@ pub struct LoadSample {
     pub is_disk_full: bool,
     /// Whether the disk is so nearly full that transfers must leave the rest to puts.
     pub pauses_transfers: bool,
+    /// The CPU time that the shard's thread has used since it started.
+    pub cpu_time: Duration,
 }
 
 /// The result of looking up a key in memory.
@@ -154,6 +157,8 @@ pub enum Effect {
     CleanedUp { layout: LayoutId },
     /// Report that this node has been rolled back, so that it stops. The report is repeated. No input follows.
     RolledBack,
+    /// Report the lags of this core, twice per second unless it is idle. No input follows.
+    Lags(CoreLags),
     /// Report that a partition that has lost keys to corruption ([`Input::Resumed`], [`ShardConfig::missing`]) has been
     /// restored from the other replicas. Unless `is_complete`, some of those had lost data too. No input follows.
     ///
@@ -242,6 +247,9 @@ pub struct SenderState {
     pub gc_round: u32,
     /// An upper bound on the current time, if the request is forwarded to a proposer. Needs cluster version 2.
     pub time_upper_bound: Option<WallTime>,
+    /// Whether the sender forwards a request that was forwarded to it, so that the receiver must not do so again. Needs
+    /// cluster version 3.
+    pub is_second_hop: bool,
 }
 
 /// A range scan of one partition. A listing is in key order, and any other scan in storage order ([`Scan::position`]).

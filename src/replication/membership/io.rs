@@ -15,7 +15,7 @@ use super::member_table::{CompletedStep, MemberTable};
 use super::rejection::NodeRejection;
 use crate::causality::ContextKey;
 use crate::ids::ClusterVersion;
-use crate::ring::{ChangeStep, Layout, Liveness, View};
+use crate::ring::{ChangeStep, CoreLags, LagReport, Layout, Liveness, Slowness, View};
 
 /// Identifies a push-pull exchange that this node has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,6 +42,8 @@ pub struct Packet {
     pub payload: Bytes,
     /// Timestamps for measuring clock skew and round-trip times.
     pub timestamps: Timestamps,
+    /// The sender's lags. A packet has them from cluster version 3, unless the payload leaves no room.
+    pub lag_report: Option<LagReport>,
 }
 
 /// The wall clock timestamps in a packet. Together, a packet and its reply yield the offset between two clocks, and
@@ -149,6 +151,8 @@ pub enum Input {
     CleanedUp { core: CoreId, layout_id: LayoutId },
     /// A shard has found that this node was rolled back.
     RolledBack,
+    /// A shard has measured its lags.
+    Lags { core: CoreId, lags: CoreLags },
     /// Replaces the seed addresses.
     Seeds(Vec<SocketAddr>),
     /// This node has a new address.
@@ -214,6 +218,8 @@ pub struct PersistedState {
 pub enum MembershipEvent {
     /// A member's liveness has changed.
     Liveness { name: Arc<str>, liveness: Liveness },
+    /// A member has begun to lag, or has recovered if `slowness` is `None`.
+    Slowness { name: Arc<str>, slowness: Option<Slowness> },
     /// A node has joined, and is waiting to be added to a layout.
     Staged { name: Arc<str> },
     /// A layout change has started.

@@ -33,6 +33,7 @@ mod io;
 mod swim;
 mod clocks;
 mod round_trips;
+mod slowness;
 mod timers;
 mod local_table;
 mod rollback;
@@ -80,6 +81,7 @@ use self::push_pull::PushPull;
 use self::rejoin::Rejoin;
 use self::rollback::CloneFilter;
 use self::round_trips::RoundTrips;
+use self::slowness::SlownessDetector;
 use self::state::MembershipState;
 use self::timers::{Env, Timer, Timers};
 use self::view::ViewPublisher;
@@ -108,6 +110,8 @@ pub struct MembershipConfig {
     pub replication: ReplicationConfig,
     /// Whether joins are committed without an operator even if members already store data.
     pub auto_join: bool,
+    /// Whether the node tells the others when it is slow. False is a baseline for comparison.
+    pub announces_slowness: bool,
     /// Seed addresses at which to look for members, in addition to those in the member table.
     pub seeds: Vec<SocketAddr>,
     /// Seed of the random number generator.
@@ -226,6 +230,7 @@ impl Membership {
             Input::Persisted(is_durable) => self.on_persisted(now, is_durable, effects),
             Input::JoinsChecked(joins) => self.auto_commit.start(state, &joins),
             Input::RolledBack => self.on_rollback(now, effects),
+            Input::Lags { core, lags } => state.slowness.on_core_lags(now.instant, core, lags),
             Input::HasData(has_data) => self.decommission.on_data_report(state, has_data),
             Input::Appended => state.persister.watermark.request_increment(),
             Input::Command { id, command } => admin::on_command(state, id, command, env),
@@ -272,6 +277,7 @@ impl Membership {
                 Timer::RetryPersist => state.persister.on_retry_timer(),
             }
         }
+        state.update_slowness(now.instant);
         state.sample_round_trips(env);
     }
 
@@ -338,6 +344,7 @@ fn initial_state(now: Now, config: &MembershipConfig) -> MembershipState {
         detector: FailureDetector::new(&own, config.seed),
         clocks: Clocks::new(now),
         round_trips: RoundTrips::default(),
+        slowness: SlownessDetector::new(now.instant, config.announces_slowness, config.boot.count > 1),
         persister: Persister::new(cluster, now.instant),
         clones: CloneFilter::default(),
         reported_version: None,

@@ -63,20 +63,18 @@ impl RoundTrips {
         up.map(|(_, member)| member.estimator.upper_bound()).max().unwrap_or_default()
     }
 
-    /// Returns the nodes among `up` from which to request a sample now, longest waiting first. A sample also measures
-    /// a node's clock, so it is due as well if `is_clock_outdated`.
+    /// Returns the nodes among `up` from which to request a sample now, longest waiting first. A sample is an
+    /// exchange of packets, so it is due as well if a node `needs_packet` for another reason.
     pub(super) fn take_due(
         &mut self,
         now: Instant,
         up: impl Iterator<Item = NodeId>,
-        is_clock_outdated: impl Fn(NodeId) -> bool,
+        needs_packet: impl Fn(NodeId) -> bool,
     ) -> Vec<NodeId> {
         let mut due = Vec::new();
         for node in up {
             let member = self.members.entry(node).or_default();
-            if now >= member.sample_at
-                && (member.is_outdated || !member.estimator.is_settled() || is_clock_outdated(node))
-            {
+            if now >= member.sample_at && (member.is_outdated || !member.estimator.is_settled() || needs_packet(node)) {
                 due.push(node);
             }
         }

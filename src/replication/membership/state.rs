@@ -2,8 +2,10 @@
 
 use core::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use sloop_wire::types::NodeId;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, NodeId};
 
 use super::clocks::{Clocks, measure_rtt};
 use super::failure_detector::FailureDetector;
@@ -15,9 +17,11 @@ use super::persister::Persister;
 use super::rejection::NodeRejection;
 use super::rollback::CloneFilter;
 use super::round_trips::RoundTrips;
+use super::slowness::{Detour, SlownessDetector};
 use super::timers::Env;
 use super::{admission, rollback};
 use crate::ids::ClusterVersion;
+use crate::ring::Layout;
 
 pub(super) struct MembershipState {
     pub cluster: Cluster,
@@ -26,6 +30,7 @@ pub(super) struct MembershipState {
     pub detector: FailureDetector,
     pub clocks: Clocks,
     pub round_trips: RoundTrips,
+    pub slowness: SlownessDetector,
     pub persister: Persister,
     pub clones: CloneFilter,
     /// The unsupported cluster version that was last reported.
@@ -109,6 +114,9 @@ impl MembershipState {
             }
         }
         self.table.observe_watermark(packet);
+        if let Some(report) = packet.lag_report {
+            self.slowness.on_report(env.now.instant, packet.sender, report);
+        }
         let starts_fallback = self.detector.on_packet(packet, transport, &self.table, env);
         self.run_swim_actions(Some((packet.sender, transport)), env);
         if starts_fallback {
@@ -117,12 +125,21 @@ impl MembershipState {
         }
     }
 
-    /// Pings the members whose round trip or clock is outdated.
+    /// Decides whether this node is slow.
+    pub(super) fn update_slowness(&mut self, now: Instant) {
+        let detour = || shortest_detour(&self.layouts.active().current, self.table.local_id(), &self.round_trips);
+        self.slowness.update(now, |node| self.detector.is_up(node), detour);
+    }
+
+    /// Pings the members with which this node has to exchange a round trip, a clock reading or news of slowness.
     pub(super) fn sample_round_trips(&mut self, env: &mut Env) {
         let others = self.table.iter().filter(|record| record.node != self.table.local_id() && !record.is_removed());
         let up = others.map(|record| record.node).filter(|node| self.detector.is_up(*node));
         let now = env.now.instant;
-        for node in self.round_trips.take_due(now, up, |node| self.clocks.is_outdated(now, node)) {
+        for node in self
+            .round_trips
+            .take_due(now, up, |node| self.clocks.is_outdated(now, node) || self.slowness.needs_packet(now, node))
+        {
             self.detector.swim.ping(node);
         }
         self.run_swim_actions(None, env);
@@ -154,7 +171,20 @@ impl MembershipState {
             watermark: self.table.local_record().watermark.current,
             payload,
             timestamps: self.clocks.timestamps(now, to),
+            lag_report: (self.table.version() >= ClusterVersion::THIRD).then(|| self.slowness.report()),
         };
         self.detector.flush(wrap, reply_to, env);
     }
+}
+
+fn shortest_detour(layout: &Layout, me: NodeId, round_trips: &RoundTrips) -> Detour {
+    let region = |node| layout.node(node).map(|node| node.region());
+    let partitions = (0..layout.partitions()).map(Partition).filter(|partition| layout.is_replica(me, *partition));
+    let others = || partitions.clone().flat_map(|partition| layout.replicas(partition)).filter(|node| *node != me);
+    if others().any(|node| region(node) == region(me)) {
+        return Detour::default();
+    }
+    let detours =
+        others().map(|node| Detour { rtt: round_trips.rtt(node), upper_bound: round_trips.upper_bound(node) });
+    detours.min().unwrap_or(Detour { rtt: Duration::MAX, upper_bound: Duration::MAX })
 }

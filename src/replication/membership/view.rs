@@ -10,8 +10,10 @@ use sloop_wire::types::NodeId;
 use super::io::{Effect, MembershipEvent};
 use super::layout_change::LayoutTracker;
 use super::member_table::{CompletedStep, MemberRecord};
+use super::slowness::demote_slow_members;
 use super::state::MembershipState;
 use super::timers::Env;
+use crate::ids::ClusterVersion;
 use crate::ring::{ChangeStep, LayoutChange, Liveness, Member, Proximity, View};
 
 #[derive(Debug, Default)]
@@ -29,6 +31,8 @@ struct Sources {
     layouts: (LayoutId, Option<LayoutId>),
     liveness_version: u64,
     rtt_version: u64,
+    slowness_version: u64,
+    cluster_version: ClusterVersion,
 }
 
 impl Sources {
@@ -38,12 +42,14 @@ impl Sources {
             layouts: state.layouts.active().ids(),
             liveness_version: state.detector.swim.liveness_version(),
             rtt_version: state.round_trips.version(),
+            slowness_version: state.slowness.version(),
+            cluster_version: state.table.version(),
         }
     }
 }
 
 impl ViewPublisher {
-    /// Publishes a new view if it differs from the last one, and reports members whose liveness has changed.
+    /// Publishes a new view if it differs from the last one, and reports members whose state has changed.
     pub(super) fn publish(&mut self, state: &mut MembershipState, env: &mut Env) {
         if !state.persister.has_persisted() {
             return;
@@ -76,7 +82,7 @@ impl ViewPublisher {
             if has_same_members && has_same_layout && view.clock == clock && view.version == version {
                 return;
             }
-            report_liveness_changes(view, &members, env);
+            report_member_changes(view, &members, env);
         }
         let change = match previous {
             Some(view) if is_same_step => view.change.clone(),
@@ -98,7 +104,9 @@ impl ViewPublisher {
 fn members(state: &MembershipState) -> Vec<Member> {
     let records =
         state.table.iter().filter(|record| !record.is_removed() || state.layouts.active().contains(record.node));
-    records.map(|record| to_member(state, record)).collect()
+    let mut members: Vec<Member> = records.map(|record| to_member(state, record)).collect();
+    demote_slow_members(&mut members, &state.layouts.active().current);
+    members
 }
 
 /// Computes [`View::cleaned_up`]. It never goes back to `None` for the same layout, even if a member is replaced or
@@ -123,7 +131,7 @@ fn reflects_active_step(view: &View, layouts: &LayoutTracker) -> bool {
     published == layouts.active().pending_id().map(|id| (id, layouts.step()))
 }
 
-fn report_liveness_changes(previous: &View, members: &[Member], env: &mut Env) {
+fn report_member_changes(previous: &View, members: &[Member], env: &mut Env) {
     for member in members {
         if member.is_rolled_back && previous.member(member.node).is_none_or(|before| !before.is_rolled_back) {
             env.report(MembershipEvent::Rollback { name: Arc::clone(&member.name) });
@@ -133,6 +141,11 @@ fn report_liveness_changes(previous: &View, members: &[Member], env: &mut Env) {
         if member.liveness != before {
             env.report(MembershipEvent::Liveness { name: Arc::clone(&member.name), liveness: member.liveness });
         }
+        let lagging = |member: &Member| member.slowness.filter(|slowness| slowness.resource.is_some());
+        let was_lagging = previous.member(member.node).and_then(lagging).is_some();
+        if lagging(member).is_some() != was_lagging && member.liveness != Liveness::Down {
+            env.report(MembershipEvent::Slowness { name: Arc::clone(&member.name), slowness: lagging(member) });
+        }
     }
 }
 
@@ -140,6 +153,15 @@ fn to_member(state: &MembershipState, record: &MemberRecord) -> Member {
     // A removed node that was only paused may still respond. It may lack data that it never copied, so it counts as
     // down.
     let is_removed = record.is_removed();
+    let liveness =
+        if is_removed || record.is_rolled_back() { Liveness::Down } else { state.detector.liveness(record.node) };
+    let slowness = if liveness == Liveness::Down || state.table.version() < ClusterVersion::THIRD {
+        None
+    } else if record.node == state.table.local_id() {
+        state.slowness.report().slowness
+    } else {
+        state.slowness.of_peer(record.node)
+    };
     Member {
         node: record.node,
         name: Arc::clone(&record.name),
@@ -150,12 +172,10 @@ fn to_member(state: &MembershipState, record: &MemberRecord) -> Member {
         address: record.boot.address,
         http: record.boot.http,
         cores: record.boot.shard_map,
-        liveness: if is_removed || record.is_rolled_back() {
-            Liveness::Down
-        } else {
-            state.detector.liveness(record.node)
-        },
+        liveness,
         rtt: if is_removed { Duration::ZERO } else { state.round_trips.rtt(record.node) },
         proximity: Proximity::between(&state.table.local_record().zone.value, &record.zone.value),
+        slowness,
+        is_demoted: false,
     }
 }

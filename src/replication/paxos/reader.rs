@@ -242,7 +242,9 @@ impl Read {
         if missing == 0 {
             return self.result(state).map_or(Progress::Unconfirmed, Progress::Done);
         }
-        if self.awaited.len() + self.unasked.len() < missing {
+        // The proposer also counts a replica that has abstained, and so need not wait for a demoted one.
+        let is_useful = |node: &&NodeId| !(self.has_abstention && state.view.is_demoted(**node));
+        if self.awaited.iter().chain(&self.unasked).filter(is_useful).count() < missing {
             return Progress::Unconfirmed;
         }
         while self.awaited.len() < missing {

@@ -1,5 +1,5 @@
-//! Finds a proposer for each request: the first replica that responds and has recovered. Safety does not depend on this
-//! choice, but two proposers in one partition keep ending each other's ballots.
+//! Finds a proposer for each request: the first replica that responds and has recovered, with demoted ones last. Safety
+//! does not depend on this choice, but two proposers in one partition keep ending each other's ballots.
 //!
 //! The node that a client has asked tries the replicas in order, without hedges, and starts over for up to 5 s.
 //! If it reaches no majority, it gives up early, unless the client cannot try another node. A node that gets a
@@ -7,7 +7,8 @@
 //!
 //! Nodes may disagree about who responds. A replica that an earlier one has outbid therefore *yields* for a while: it
 //! forwards all requests to the earlier replicas, and those of its own clients also to the later ones, which may reach
-//! the winner. There are no cycles, because only the first hop can lead to a later replica.
+//! the winner. There are no cycles, because only the first hop can lead to a later replica. While nodes disagree about
+//! who is demoted, they have different orders, so a request is returned rather than forwarded a third time.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -24,6 +25,7 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use super::writers::{Writers, check_client_id};
 use crate::collections::timers::Timers;
 use crate::ids::RequestId;
+use crate::io::SenderState;
 use crate::io::store::{AdmissionError, LocalStore};
 use crate::limits::{FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MIN_BULK_VALUE_BYTES, MIN_LARGE_SET_BYTES, WAIT_MARGIN};
 use crate::paxos::rules::Nodes;
@@ -61,6 +63,8 @@ pub(super) struct Pending {
     pub(super) waits_until: Instant,
     /// The upper bound on the time that came with the request, if it was forwarded.
     pub(super) forwarder_time: Option<WallTime>,
+    /// Whether the request has been forwarded twice.
+    is_second_hop: bool,
     /// Whether its programs have run here. They run again if the round then turns out to need a prepare.
     pub(super) is_admitted: Cell<bool>,
     /// From this time on, the request gets no further attempt. A longer deadline is for the attempt in progress.
@@ -114,7 +118,7 @@ impl Router {
         reply_to: ReplyTo,
         key: Key,
         mut request: Request,
-        forwarder_time: Option<WallTime>,
+        forwarder: Option<SenderState>,
     ) {
         let bytes = proposal_bytes(&request);
         if let Err(error) = request.validate() {
@@ -139,7 +143,8 @@ impl Router {
             key,
             arrived_at: now,
             waits_until,
-            forwarder_time,
+            forwarder_time: forwarder.and_then(|forwarder| forwarder.time_upper_bound),
+            is_second_hop: forwarder.is_some_and(|forwarder| forwarder.is_second_hop),
             is_admitted: Cell::new(false),
             retries_until: if is_bulk { reply_to.arrival.deadline } else { waits_until + DEFAULT_TIMEOUT },
             is_bulk,
@@ -176,7 +181,9 @@ impl Router {
         let partition = pending.partition;
         // Any other proposer would end the current ballot only to refuse the request too.
         let is_futile = pending.error == Some(ServerError::ClocksDisagree) && state.view.clock.is_split;
-        for node in if is_futile { Nodes::new() } else { candidates(state, partition, requester) } {
+        for node in
+            if is_futile { Nodes::new() } else { candidates(state, partition, requester, pending.is_second_hop) }
+        {
             if pending.tried.contains(&node)
                 || state.verdict(partition, node).unless_bulk(pending.is_bulk) >= Verdict::Silent
             {
@@ -500,10 +507,11 @@ impl Pending {
 }
 
 /// Returns the replicas that may propose a request, in the order in which to try them.
-fn candidates(state: &ShardState, partition: Partition, requester: Requester) -> Nodes {
+fn candidates(state: &ShardState, partition: Partition, requester: Requester, is_second_hop: bool) -> Nodes {
     let view = &*state.view;
     let mut replicas: Nodes =
         view.layout.replicas(partition).filter(|node| view.has_data(&view.layout, *node)).collect();
+    replicas.sort_by_key(|node| view.is_demoted(*node));
     let is_from_client = requester.is_origin();
     let Some(position) = replicas.iter().position(|node| *node == view.me) else {
         return if is_from_client { replicas } else { Nodes::new() };
@@ -513,6 +521,7 @@ fn candidates(state: &ShardState, partition: Partition, requester: Requester) ->
     match (is_from_client, yields) {
         (true, false) => {}
         (true, true) => replicas[position..].rotate_left(1),
+        (false, true) if is_second_hop => replicas.clear(),
         (false, true) => replicas.truncate(position + 1),
         (false, false) => replicas = Nodes::from_slice(&[view.me]),
     }

@@ -480,6 +480,8 @@ fn view(liveness: impl Fn(u64) -> Liveness) -> View {
         liveness: liveness(index),
         rtt: std::time::Duration::ZERO,
         proximity: super::Proximity::SameZone,
+        slowness: None,
+        is_demoted: false,
     };
     let mut members: Vec<Member> = (0..7).map(member).collect();
     members.sort_by_key(|member| member.node);

@@ -14,6 +14,7 @@ use smallvec::SmallVec;
 
 use super::clock::ClusterClock;
 use super::holders::rendezvous_rank;
+use super::slowness::Slowness;
 use super::{ChangeStep, Layout, LayoutChange, LayoutNode, ReplicationConfig};
 use crate::ids::ClusterVersion;
 
@@ -50,6 +51,10 @@ pub struct Member {
     /// The round-trip time from this node, rounded. It is 0 within one site, and until it has been measured.
     pub rtt: Duration,
     pub proximity: Proximity,
+    /// Why the member has announced that it is slow. It is `None` while the member is down.
+    pub slowness: Option<Slowness>,
+    /// Whether the member comes last among replicas and proposers because it is slow. Only a minority ever does.
+    pub is_demoted: bool,
 }
 
 /// An immutable snapshot of the cluster, as seen by one node.
@@ -92,6 +97,8 @@ impl View {
             liveness: Liveness::Up,
             rtt: Duration::ZERO,
             proximity: Proximity::SameZone,
+            slowness: None,
+            is_demoted: false,
         };
         View {
             me: node,
@@ -278,7 +285,7 @@ impl View {
                 name: member.map_or_else(String::new, |member| member.name.to_string()),
                 address: member.map_or(unknown_address, |member| member.address),
                 shard_map: member.map_or(ShardMap { count: 1, salt: 0 }, |member| member.cores),
-                is_up: self.is_up(node.id) && member.is_some(),
+                is_up: self.is_up(node.id) && member.is_some() && !self.is_hidden_from_clients(node.id),
             }
         };
         let id = self.layout.id();
@@ -299,6 +306,22 @@ impl View {
     /// Returns whether the node is this one, or a member that is not known to be down.
     pub fn is_up(&self, node: NodeId) -> bool {
         node == self.me || self.member(node).is_some_and(|member| member.liveness != Liveness::Down)
+    }
+
+    /// Returns whether a node [is demoted](Member::is_demoted).
+    pub fn is_demoted(&self, node: NodeId) -> bool {
+        self.member(node).is_some_and(|member| member.is_demoted)
+    }
+
+    /// Returns whether clients and load balancers should send a node no requests: it is demoted, and most nodes of the
+    /// layout can take its share, including one in its region unless it is alone there.
+    pub fn is_hidden_from_clients(&self, node: NodeId) -> bool {
+        let nodes = self.layout.nodes();
+        let is_preferred = |other: &&LayoutNode| self.is_up(other.id) && !self.is_demoted(other.id);
+        let mut neighbours = nodes.iter().filter(|other| other.id != node && other.region() == self.region_of(node));
+        self.is_demoted(node)
+            && 2 * nodes.iter().filter(is_preferred).count() > nodes.len()
+            && (neighbours.clone().next().is_none() || neighbours.any(|other| is_preferred(&other)))
     }
 
     /// Returns the tail of a partition's preference list (Dynamo, §4.3): its [holders](Layout::holders) that are not
@@ -344,6 +367,17 @@ mod tests {
     use super::*;
 
     const ME: NodeId = NodeId(1);
+
+    #[test]
+    fn clients_avoid_a_demoted_node_only_while_most_others_are_up() {
+        let [mut view, ..] = View::three_nodes(ReplicationConfig::default());
+        let routable = |view: &View| view.ring_map(view.layout.id(), false).nodes.iter().filter(|n| n.is_up).count();
+        let me = view.members.iter().position(|member| member.node == view.me).unwrap();
+        view.members[me].is_demoted = true;
+        assert_eq!((view.is_hidden_from_clients(view.me), routable(&view)), (true, 2));
+        view.members[(me + 1) % 3].liveness = Liveness::Down;
+        assert_eq!((view.is_hidden_from_clients(view.me), routable(&view)), (false, 2));
+    }
 
     #[test]
     fn topology_ignores_clocks_and_suspicion() {

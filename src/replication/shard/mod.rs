@@ -46,7 +46,7 @@ use super::peer::{
 };
 use super::repair::{OutOfSync, Repair, SessionInput, copy_check, serve};
 use super::replica;
-use super::ring::View;
+use super::ring::{Resource, View};
 use super::state::ShardState;
 pub use super::state::config::ShardConfig;
 use super::state::continuations::{InFlight, KeyTask, LoadPurpose, ReplyTo, Requester, RpcPurpose, ScanPurpose};
@@ -194,10 +194,14 @@ impl Shard {
             Input::Saturated(is_saturated) => state.is_saturated = is_saturated,
             Input::PeerSaturated(request) => state.on_peer_saturated(request),
             Input::Timers => {
+                state.probe_lags();
                 coordinator.on_timers(state);
                 self.time_out_requests();
             }
-            Input::LoadSample(sample) => state.throttle.on_load_sample(state.now.instant, sample),
+            Input::LoadSample(sample) => {
+                state.lag.cpu_time = sample.cpu_time;
+                state.throttle.on_load_sample(state.now.instant, sample);
+            }
             Input::Draining => self.paxos.on_draining(state),
             Input::Withdraw(id) => {
                 self.admission.withdraw(id);
@@ -248,7 +252,7 @@ impl Shard {
 
     /// Returns when the shard next needs [`Input::Timers`], for example to hedge a request.
     pub fn next_timer(&mut self) -> Option<Instant> {
-        self.coordinator.next_timer().into_iter().chain(self.paxos.next_timer()).min()
+        self.coordinator.next_timer().into_iter().chain(self.paxos.next_timer()).chain(self.state.lag.probe_at).min()
     }
 
     /// Returns the counters since startup and the current gauges.
@@ -316,6 +320,7 @@ impl Shard {
         store: &mut impl LocalStore,
     ) {
         self.gc.pace.on_request();
+        self.state.keep_measuring_lags();
         let reply_to = ReplyTo { requester: Requester::Client(id), arrival };
         // Listings are limited by the number of scans.
         let Some(key) = request.key() else { return self.on_request(reply_to, request, store) };
@@ -421,8 +426,11 @@ impl Shard {
         mut request: PeerRequest,
         store: &mut impl LocalStore,
     ) {
-        if !matches!(request, PeerRequest::Gc(_)) {
+        if !matches!(request, PeerRequest::Gc(_) | PeerRequest::Ping(_)) {
             self.gc.pace.on_request();
+        }
+        if request.is_read() || request.is_write() {
+            self.state.keep_measuring_lags();
         }
         let Shard { state, coordinator, paxos, .. } = self;
         // A gateway passes a write on even if it cannot store its own copy.
@@ -453,7 +461,7 @@ impl Shard {
         }
         match request {
             PeerRequest::Forward(request) => match linearizable_key(&request) {
-                Some(key) => paxos.router.on_request(state, reply_to, key, *request, sender.time_upper_bound),
+                Some(key) => paxos.router.on_request(state, reply_to, key, *request, Some(sender)),
                 None => coordinator.on_forwarded(state, store, reply_to, *request),
             },
             PeerRequest::Vote(vote) => acceptor::on_request(state, store, reply_to, vote),
@@ -527,6 +535,7 @@ impl Shard {
                 proposer.on_response(state, router, (&key, round, is_accept), to, response)
             }
             RpcPurpose::Ping(peer) => state.on_ping_response(partition, peer, &response),
+            RpcPurpose::LagProbe(sent_at) => state.lag.on_pong(state.now.instant, to, sent_at, &response),
             RpcPurpose::CountHints(peer) => state.hint_wait.on_response(state.now.instant, peer, &response),
             RpcPurpose::Hint(hint) => hint_replay::on_response(state, &hint, &response),
             RpcPurpose::ReadRepair | RpcPurpose::Announcement | RpcPurpose::Withdrawal => {}
@@ -549,6 +558,7 @@ impl Shard {
     /// Routes the result of a disk read to its continuation.
     fn on_loaded(&mut self, load: LoadId, result: LoadResult) {
         let Shard { state, coordinator, repair, gc, .. } = self;
+        state.lag.on_loaded(state.now.instant, load, &result);
         let (purpose, result) = state.store_reads.on_loaded(load, result);
         match purpose {
             LoadPurpose::Fetch(requester) => replica::on_fetch_loaded(state, requester, result),
@@ -666,6 +676,7 @@ impl Shard {
     /// Continues the writes and peer requests that were waiting for the fsync of the records up to `through`.
     fn on_synced(&mut self, through: Lsn) {
         let Shard { state, coordinator, repair, .. } = self;
+        state.lag.record(Resource::DiskWrites, state.now.instant.since(state.keys.progress_at));
         state.keys.progress_at = state.now.instant;
         state.keys.on_durable(through);
         while let Some(requester) = state.keys.pop_durable_waiter() {

@@ -70,6 +70,8 @@ pub struct ShardConfig {
     pub max_queued_bytes: usize,
     /// Maximum percentage of successful requests that may be hedged because a replica is slow; 0 disables such hedges.
     pub hedge_percent: u8,
+    /// Whether requests avoid late replicas and hedge around them. False is a baseline for comparison.
+    pub avoids_slow_nodes: bool,
     /// The age at which tombstones may be garbage-collected, like `gc_grace_seconds` in Cassandra. It must exceed the
     /// deduplication window.
     pub tombstone_grace: Duration,
@@ -103,6 +105,7 @@ impl ShardConfig {
             max_hint_bytes: limits::DEFAULT_HINT_BYTES,
             max_queued_bytes: limits::MAX_PENDING_WRITE_BYTES,
             hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
+            avoids_slow_nodes: true,
             tombstone_grace: limits::TOMBSTONE_GRACE,
             saved_clock: None,
             interpreter: None,

@@ -117,6 +117,8 @@ pub(crate) enum RpcPurpose {
     Vote(Key, RoundId, bool),
     /// A ping of a coordinator, proposer or acceptor whose response is late.
     Ping(PeerCore),
+    /// A ping that measures the lag of the network, with the time at which it was sent.
+    LagProbe(Instant),
     /// The delivery of a hint.
     Hint(HintDelivery),
     /// A read repair. The response is ignored.

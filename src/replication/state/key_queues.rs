@@ -22,6 +22,7 @@ use crate::collections::table::Table;
 use crate::ids::{LoadId, Lsn};
 use crate::io::ingest::{Ingest, Run};
 use crate::io::{Append, Cached, Effect, LoadMode, Mutation};
+use crate::limits::MIN_LARGE_SET_BYTES;
 use crate::merkle::LeafDelta;
 use crate::peer::PeerRequest;
 
@@ -396,7 +397,9 @@ impl ShardState {
         }
         self.watches.on_changed(self.ring, &key);
         self.fences.unwatch_key(&key);
-        if versions.as_deref().is_some_and(VersionSet::is_large) {
+        let bytes = versions.as_deref().map_or(0, VersionSet::bytes);
+        self.lag.on_transfer(bytes);
+        if bytes >= MIN_LARGE_SET_BYTES {
             self.offers.on_large_write(lsn, key.clone());
         }
         let previous = self.keys.busy_keys.insert(key.clone(), BusyKey::Appended(versions, lsn));
@@ -440,6 +443,7 @@ impl ShardState {
             let queued = QueuedKey { partition: ingest.run.partition(), deletion: *deletion, is_new: false };
             self.keys.unsynced_deletions.push_back((lsn, queued));
         }
+        self.lag.on_transfer(ingest.run.bytes());
         self.stats.ingested_keys += ingest.run.entries().len() as u64;
         self.keys.unsynced_runs.push_back((lsn, Arc::clone(&ingest.run)));
         self.effects.push(Effect::Append(Append { lsn, key, mutation: Mutation::Ingest(Arc::new(ingest)) }));

@@ -7,6 +7,7 @@
 pub(crate) mod actor;
 pub(crate) mod rpc;
 pub(crate) mod verdict;
+mod lag;
 mod recent_changes;
 mod hint_wait;
 pub(crate) mod key_queues;
@@ -33,6 +34,7 @@ use self::continuations::{GetId, Requester};
 use self::fences::Fences;
 use self::hint_wait::HintWait;
 use self::key_queues::KeyQueues;
+use self::lag::LagMeter;
 use self::pending_responses::PendingResponse;
 use self::recent_changes::RecentChanges;
 use self::request_table::RequestTable;
@@ -99,6 +101,7 @@ pub(crate) struct ShardState {
     /// The peer cores whose vote was missing from a failed round since they last connected.
     pub(crate) needed_voters: BTreeSet<PeerCore>,
     pub(crate) peers: PeerTracker,
+    pub(crate) lag: LagMeter,
     pub(crate) sync_proofs: SyncProofs,
     pub(crate) recent_changes: RecentChanges,
     pub(crate) missing: MissingPartitions,
@@ -174,14 +177,15 @@ impl ShardState {
             hints,
             hint_wait: if config.is_first_boot { HintWait::Over } else { HintWait::AwaitingView },
             needed_voters: BTreeSet::new(),
-            peers: PeerTracker::default(),
+            peers: if config.avoids_slow_nodes { PeerTracker::default() } else { PeerTracker::ignoring_delays() },
+            lag: LagMeter::default(),
             sync_proofs: SyncProofs::default(),
             recent_changes: RecentChanges::default(),
             ballots: Ballots::new(seed, proposer),
             acceptor_statuses: AcceptorStatuses::new(config.is_first_boot, &missing),
             missing: MissingPartitions::new(missing),
             divergence: DivergentKeys::default(),
-            hedge_budget: HedgeBudget::new(config.hedge_percent),
+            hedge_budget: HedgeBudget::new(if config.avoids_slow_nodes { config.hedge_percent } else { 0 }),
             throttle: Throttle::new(now.instant, config.background_rate),
             pacing: PeerPacing::default(),
             rpcs: Rpcs::new(seed),

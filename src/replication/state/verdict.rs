@@ -3,6 +3,8 @@
 //! The evidence is gossip, the link, the delay of responses (see [`sloop_hedging::peers`]) and
 //! [pings](super::rpc::pings). It is kept per core, so that a stuck core cannot hide behind the rest of its node. The
 //! durations are in [`sloop_wire::timeouts`]. Clients have rules of their own, in `client/hedge.rs`.
+//!
+//! A node that is [demoted](crate::ring::Member::is_demoted) is never skipped for that. It only ranks lower.
 
 use std::time::Duration;
 
@@ -82,7 +84,13 @@ impl ShardState {
     pub(crate) fn rank(&self, partition: Partition, node: NodeId) -> Rank {
         let Some(member) = self.view.member(node) else { return Rank::LAST };
         let peer = (node, member.cores.core_of(partition));
-        let mut rank = self.peers.rank(peer, member.rtt, member.proximity, partition, self.now.instant);
+        // A lag counts as distance, so that a remote replica is preferred only if it would respond sooner.
+        let delay = match member.slowness {
+            Some(slowness) if member.is_demoted => member.rtt + slowness.lag(),
+            _ => member.rtt,
+        };
+        let mut rank = self.peers.rank(peer, delay, member.proximity, partition, self.now.instant);
+        rank.is_demoted = member.is_demoted;
         rank.is_unreachable |= member.liveness == Liveness::Down;
         rank.is_behind = self.hints.has_target(node);
         rank

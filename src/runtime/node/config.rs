@@ -63,6 +63,8 @@ pub struct NodeConfig {
     /// A file that holds an artificial delay for each WAL write, in milliseconds, for experiments with slow disks.
     pub disk_delay: Option<PathBuf>,
     pub hedge_percent: u8,
+    /// Whether requests avoid late replicas. Only experiments turn this off.
+    pub avoids_slow_nodes: bool,
     pub tombstone_grace: Duration,
 }
 
@@ -90,6 +92,7 @@ impl NodeConfig {
             hinted_handoff: true,
             disk_delay: None,
             hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
+            avoids_slow_nodes: true,
             tombstone_grace: limits::TOMBSTONE_GRACE,
         }
     }

@@ -9,15 +9,16 @@ use sloop_resp::{Clocks, ProgramRunner};
 use sloop_wire::message::{ApplyRequest, Interpreter, Program};
 use sloop_wire::types::{Value, WallTime};
 
-const CLOCKS: Clocks =
-    Clocks { monotonic_time: || read(ClockId::Monotonic), cpu_time: || read(ClockId::ThreadCPUTime) };
+use crate::clock::thread_cpu_time;
+
+const CLOCKS: Clocks = Clocks { monotonic_time, cpu_time: thread_cpu_time };
 
 thread_local! {
     static RUNNER: RefCell<ProgramRunner> = RefCell::new(ProgramRunner::new(CLOCKS));
 }
 
-fn read(clock: ClockId) -> Duration {
-    clock_gettime(clock).try_into().unwrap_or_default()
+fn monotonic_time() -> Duration {
+    clock_gettime(ClockId::Monotonic).try_into().unwrap_or_default()
 }
 
 #[derive(Debug)]

@@ -194,6 +194,7 @@ impl Node {
                 max_hint_bytes: memory.max_hint_bytes,
                 max_queued_bytes: memory.max_request_bytes / 4 * 3,
                 hedge_percent: config.hedge_percent,
+                avoids_slow_nodes: config.avoids_slow_nodes,
                 tombstone_grace: config.tombstone_grace,
                 saved_clock: metadata.clock,
             };

@@ -9,7 +9,7 @@ use sloop_replication::io::arrival::Arrival;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::peer::{PeerRequest, PeerResponse};
 use sloop_replication::repair::OutOfSync;
-use sloop_replication::ring::{ChangeStep, View};
+use sloop_replication::ring::{ChangeStep, CoreLags, View};
 use sloop_wire::message::{Outcome, Refusal, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{CoreId, Instant, Key};
@@ -101,6 +101,8 @@ pub enum Notice {
     CleanedUp { core: CoreId, layout_id: LayoutId },
     /// The shard has found that the node was rolled back. It repeats the notice.
     RolledBack,
+    /// The shard has measured its lags. It does so twice per second.
+    Lags { core: CoreId, lags: CoreLags },
 }
 
 /// The sender of an HTTP request.

@@ -33,7 +33,7 @@ use self::mailbox::{ControlRequest, Mailbox, Notice, WorkerMessage};
 use self::peer_requests::InboundPeers;
 use self::request_log::RequestLog;
 use self::resident::ResidentMemory;
-use crate::clock::Clock;
+use crate::clock::{Clock, thread_cpu_time};
 use crate::data_dir::ShutdownState;
 use crate::disk_threads::io_thread::IoJob;
 use crate::disk_threads::maintenance::MaintenanceCommand;
@@ -295,7 +295,7 @@ impl Worker {
         if let Some(spare_bytes) = self.resident_memory.poll_spare_bytes(self.now.instant) {
             self.parts.driver.engine.set_spare_memory(spare_bytes / i64::from(self.parts.cores.count));
         }
-        self.parts.driver.on_tick();
+        self.parts.driver.on_tick(thread_cpu_time());
         self.drain_inputs();
         self.report_settled_partitions();
         self.expire_forwarded();
@@ -426,6 +426,7 @@ impl Worker {
             }
             // And this.
             Effect::RolledBack => _ = self.parts.notices.try_send(Notice::RolledBack),
+            Effect::Lags(lags) => _ = self.parts.notices.try_send(Notice::Lags { core: self.parts.id, lags }),
             Effect::Append(append) => {
                 self.parts.driver.engine.append(append);
                 self.has_appended = true;

@@ -105,7 +105,6 @@ impl Clients {
         self.remaining_calls == 0 && !is_waiting && self.lister.as_ref().is_none_or(|lister| lister.pending.is_none())
     }
 
-    #[cfg(test)]
     pub(super) fn is_waiting(&self, client: usize) -> bool {
         self.clients[client].pending.is_some()
     }

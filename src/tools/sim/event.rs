@@ -9,7 +9,7 @@ use sloop_replication::ids::{PeerRequestId, ScanId, TicketId};
 use sloop_replication::io::Scan;
 use sloop_replication::membership::{AdminCommand, CommandId, ExchangeId, Transport};
 use sloop_replication::peer::RpcError;
-use sloop_replication::ring::{ChangeStep, View};
+use sloop_replication::ring::{ChangeStep, CoreLags, View};
 use sloop_store::wal::SpareSegment;
 use sloop_store::{Fetch, QueueRead, UnflushedKey};
 use sloop_wire::ring::{LayoutId, Partition};
@@ -130,6 +130,8 @@ pub(super) enum MembersEvent {
     CleanedUp(CoreId, LayoutId),
     /// A shard has found that the node was rolled back.
     RolledBack,
+    /// A shard has measured its lags.
+    Lags(CoreId, CoreLags),
     /// A shard has found that a peer uses a different layout.
     PeerLayoutDiffers(LayoutId),
     Command(CommandId, AdminCommand),

@@ -22,6 +22,7 @@
 //!   world          the event loop
 //!   liveness       the phase in which requests must succeed
 //!   outages        the phase in which they must keep succeeding while the faults move
+//!   slow_nodes     the phase in which they must not notice slow nodes
 //!   run            the phases of a run, and sweeps (runs of many seeds)
 //!   scripts        short scripted tests
 //! ```
@@ -49,6 +50,7 @@ mod faults;
 mod world;
 mod liveness;
 mod outages;
+mod slow_nodes;
 pub mod run;
 #[cfg(test)]
 mod scripts;

@@ -23,7 +23,7 @@ use crate::rng::SimRng;
 use crate::run_config::{RunConfig, Scenario};
 use crate::trace::Trace;
 use crate::world::World;
-use crate::{liveness, outages};
+use crate::{liveness, outages, slow_nodes};
 
 /// Time limit for forming a cluster.
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -223,6 +223,14 @@ pub(super) fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
     if world.cluster.env.config.outages > 0 {
         outages::serve_through_outages(world);
         return quiesce(world);
+    }
+    if world.cluster.env.config.has_slow_nodes {
+        let result = slow_nodes::serve_with_slow_nodes(world);
+        return if world.cluster.env.checker.violation.is_some() {
+            Ok(())
+        } else {
+            result.map_err(|message| ("slow_nodes", message)).and_then(|()| quiesce(world))
+        };
     }
     let has_process_faults = world.cluster.env.config.fault_mix.processes > 0;
     let has_single_node_phases = world.cluster.env.config.has_single_node_phases;

@@ -49,6 +49,8 @@ pub enum Scenario {
     Linearizable,
     /// Crashes, pauses and partial partitions that keep moving, and often leave a bare quorum.
     Outages,
+    /// Nodes with a slow disk, network or CPU, which requests must avoid.
+    Slow,
 }
 
 impl Scenario {
@@ -56,7 +58,7 @@ impl Scenario {
     pub const ALL: &[Scenario] = {
         use Scenario::{
             Calm, Changes, Default, Deletes, Disks, Five, Large, Linearizable, Network, Outages, Processes, Regions,
-            Small, Twelve,
+            Slow, Small, Twelve,
         };
         &[
             Default,
@@ -73,6 +75,7 @@ impl Scenario {
             Large,
             Linearizable,
             Outages,
+            Slow,
         ]
     };
 
@@ -93,6 +96,7 @@ impl Scenario {
             Scenario::Large => "large",
             Scenario::Linearizable => "linearizable",
             Scenario::Outages => "outages",
+            Scenario::Slow => "slow",
         }
     }
 }
@@ -220,6 +224,8 @@ pub(crate) struct RunConfig {
     pub outages: u64,
     /// Whether the first of them leaves a replica with hundreds of hints to catch up on.
     pub has_backlog: bool,
+    /// Whether the run has [slow nodes](crate::slow_nodes) in place of rounds.
+    pub has_slow_nodes: bool,
     /// Deletes per thousand writes.
     pub deletes: u64,
     /// Puts with a TTL, per thousand puts.
@@ -295,6 +301,7 @@ impl RunConfig {
             rounds: rng.between(1, 2),
             outages: 0,
             has_backlog: false,
+            has_slow_nodes: false,
             deletes: rng.pick(&[50, 150, 400]),
             expiring: rng.pick(&[0, 100, 300]),
             ttls_ms: [1_000, 3_000, 8_000, 1_800_000],
@@ -370,6 +377,7 @@ impl RunConfig {
             Scenario::Large => self.enlarge(rng),
             Scenario::Linearizable => self.focus_on_linearizable_keys(rng),
             Scenario::Outages => self.focus_on_outages(rng),
+            Scenario::Slow => self.focus_on_slow_nodes(rng),
         }
     }
 
@@ -497,6 +505,26 @@ impl RunConfig {
         self.linearizable = 500;
         self.background_rate = 40 * 1_024;
         self.fault_mix = FaultMix { clocks: self.fault_mix.clocks, ..FaultMix::default() };
+    }
+
+    /// Replaces the rounds of faults with slow nodes. Healthy ones are fast, but have to load most keys from disk.
+    fn focus_on_slow_nodes(&mut self, rng: &mut SimRng) {
+        let (nodes, n) = rng.pick(&[(3, 3), (3, 3), (4, 3), (5, 3), (5, 5), (7, 3)]);
+        self.nodes = nodes;
+        self.replication = ReplicationConfig::majority(n);
+        self.has_slow_nodes = true;
+        self.partitions = 16;
+        self.cores = self.cores.min(2);
+        self.clients = nodes;
+        self.keys = 200;
+        self.linearizable = 400;
+        self.has_lister = false;
+        self.network_latency = Duration::from_micros(100);
+        self.fsync_latency = Duration::from_micros(300);
+        self.read_latency = Duration::from_micros(500);
+        self.store =
+            StoreSizes { cache_bytes: 512, flush_age: Duration::from_millis(300), ..self.store.for_large_values() };
+        self.fault_mix = FaultMix::default();
     }
 
     /// Returns the longest round trip between two regions, or zero on one site.

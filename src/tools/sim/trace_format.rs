@@ -218,6 +218,7 @@ pub(super) fn rpc_error(error: RpcError) -> &'static str {
 
 pub(super) fn membership_event(event: &MembershipEvent) -> String {
     match event {
+        MembershipEvent::Slowness { name, slowness } => format!("the slowness of {name} is {slowness:?}"),
         MembershipEvent::Liveness { name, liveness } => {
             let state = match liveness {
                 Liveness::Up => "up",

@@ -536,7 +536,7 @@ pub struct RingNode {
     /// Where the node listens for clients. If the port is 0, the client uses the address that it connected to.
     pub address: SocketAddr,
     pub shard_map: ShardMap,
-    /// Whether the node is up, according to the responding node's failure detector.
+    /// Whether clients should route to the node. It is false if the responding node considers it down or slow.
     pub is_up: bool,
 }
 

@@ -220,7 +220,9 @@ export default function cluster() {
 
   function drawRow(row, node) {
     const activity = state.live.nodes[node.name]
-    const level = LEVELS[node.liveness] ?? (node.ready === false ? 'bad' : node.state === 'member' ? 'ok' : 'busy')
+    const isSlow = state.live.cluster.health.findings.some(it => it.name === 'node_slow' && it.node === node.name)
+    const readyLevel = isSlow ? LEVELS.suspect : node.state === 'member' ? 'ok' : 'busy'
+    const level = LEVELS[node.liveness] ?? (node.ready === false ? 'bad' : readyLevel)
     setAttr(row, 'aria-selected', node.name === selected)
     setAttr(row, 'data-away', node.liveness === 'down')
     const sign = row.querySelector('.state')
@@ -231,6 +233,7 @@ export default function cluster() {
     const notes = [
       LIVENESS[node.liveness],
       node.liveness === 'up' && node.ready === false && 'not ready',
+      isSlow && 'slow',
       STATES[node.state],
       node.zone && `zone ${node.zone}`,
     ]

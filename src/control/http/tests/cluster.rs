@@ -27,6 +27,8 @@ fn member(name: &str, http: SocketAddr, liveness: Liveness) -> Member {
         liveness,
         rtt: std::time::Duration::ZERO,
         proximity: sloop_replication::ring::Proximity::SameZone,
+        slowness: None,
+        is_demoted: false,
     }
 }
 

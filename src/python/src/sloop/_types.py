@@ -228,6 +228,7 @@ class RingNode:
     cores: int
     salt: int
     up: bool
+    """Whether requests are routed to the node. It is false while the node is down or slow."""
     region: str = ""
 
 

@@ -621,6 +621,7 @@ pub(super) fn envelope() -> BoxedStrategy<PeerEnvelope> {
                 layout,
                 reads_use_layout,
                 is_restricted,
+                is_second_hop: gc_round % 2 == 1,
                 gc_round,
                 time_upper_bound: time.map(WallTime),
             },

@@ -40,6 +40,7 @@ const SENDER: SenderState = SenderState {
     layout: LayoutId { number: 3, hash: 0x5eed },
     reads_use_layout: true,
     is_restricted: false,
+    is_second_hop: false,
     gc_round: 2,
     time_upper_bound: None,
 };

@@ -265,6 +265,7 @@ impl World {
             persisted: node.disk.clone(),
             replication: ReplicationConfig { n: 3, r: 2, w: 2 },
             auto_join,
+            announces_slowness: true,
             seeds: vec![],
             seed,
         };

@@ -123,6 +123,7 @@ impl Harness {
             match effect {
                 Effect::PeerRequest { .. }
                 | Effect::SyncLayout(_)
+                | Effect::Lags(_)
                 | Effect::Restored { .. }
                 | Effect::CopiesChecked { .. }
                 | Effect::CheckTree { .. }

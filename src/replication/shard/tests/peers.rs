@@ -59,6 +59,7 @@ fn gateway_passes_on_the_coordinators_gc_round() {
         layout: gateway.view().newest_layout_id(),
         reads_use_layout: true,
         is_restricted: false,
+        is_second_hop: false,
         gc_round: 1,
         time_upper_bound: None,
     };

@@ -18,7 +18,7 @@ use sloop_wire::types::{Instant, NodeId};
 use super::ShardState;
 use super::continuations::{RequestRpc, Requester, RpcPurpose};
 use crate::collections::table::Table;
-use crate::ids::PeerRequestId;
+use crate::ids::{ClusterVersion, PeerRequestId};
 use crate::io::{Effect, SenderState};
 use crate::limits::FIRST_ANNOUNCEMENT_DELAY;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, Traffic};
@@ -66,6 +66,7 @@ impl PendingRpc {
                     | RpcPurpose::Propose(..)
                     | RpcPurpose::QuorumRead(_)
                     | RpcPurpose::Ping(_)
+                    | RpcPurpose::LagProbe(_)
                     | RpcPurpose::Announcement
                     | RpcPurpose::Withdrawal
                     | RpcPurpose::CountHints(_)
@@ -102,9 +103,11 @@ impl Rpcs {
         });
     }
 
-    /// Returns the number of RPCs in flight. Comparisons are excluded, because anti-entropy never stops.
+    /// Returns the number of RPCs in flight. Comparisons and probes are excluded, because they are periodic.
     pub(crate) fn in_flight(&self) -> usize {
-        self.pending.keys_where(|request| !matches!(request.purpose, RpcPurpose::Compare(_))).len()
+        self.pending
+            .keys_where(|request| !matches!(request.purpose, RpcPurpose::Compare(_) | RpcPurpose::LagProbe(_)))
+            .len()
     }
 }
 
@@ -120,7 +123,7 @@ impl RpcPurpose {
             RpcPurpose::Copy(_) => Traffic::Repair,
             RpcPurpose::Push(..) | RpcPurpose::ReadRepair => Traffic::Repair,
             RpcPurpose::Compare(_) | RpcPurpose::TransferCheck(_) | RpcPurpose::Gc(_) => Traffic::Check,
-            RpcPurpose::Announcement | RpcPurpose::CopyCheck(_) => Traffic::Check,
+            RpcPurpose::Announcement | RpcPurpose::CopyCheck(_) | RpcPurpose::LagProbe(_) => Traffic::Check,
         }
     }
 }
@@ -156,6 +159,8 @@ impl ShardState {
             self.peers.on_request(peer, if is_gateway { due_at + EXTRA_REPLICA_WAIT } else { due_at });
         }
         let time_upper_bound = if matches!(purpose, RpcPurpose::Propose(..)) { self.time_upper_bound() } else { None };
+        let is_second_hop =
+            matches!(purpose, RpcPurpose::Propose(Requester::Peer(_), _)) && self.view.version >= ClusterVersion::THIRD;
         let sent_at = self.now.instant;
         self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at, due_at, is_prompt, purpose });
         let sender = options.sender.unwrap_or_else(|| SenderState {
@@ -164,6 +169,7 @@ impl ShardState {
             is_restricted: self.view.is_restricted(self.view.me, partition),
             gc_round: self.fences.drained_round(partition),
             time_upper_bound,
+            is_second_hop,
         });
         let timeout = options.timeout.max(PEER_REQUEST_TIMEOUT);
         let is_offered = traffic != Traffic::Request || options.is_repeat;
@@ -252,6 +258,8 @@ impl ShardState {
             return None;
         }
         match response {
+            // A core that answers probes may still be late with everything that needs its disk.
+            Ok(_) if matches!(request.purpose, RpcPurpose::LagProbe(_)) => {}
             Ok(PeerResponse::Rejected(Rejection::Timeout)) => self.peers.on_timeout(request.peer, self.now.instant),
             Ok(response) => {
                 let is_read = matches!(

@@ -115,6 +115,7 @@ impl SimControl {
             MembersEvent::Reached(core, layout_id, step) => Some(Input::StepCompleted { core, layout_id, step }),
             MembersEvent::CleanedUp(core, layout_id) => Some(Input::CleanedUp { core, layout_id }),
             MembersEvent::RolledBack => Some(Input::RolledBack),
+            MembersEvent::Lags(core, lags) => Some(Input::Lags { core, lags }),
             MembersEvent::PeerLayoutDiffers(layout_id) => Some(Input::PeerLayout(layout_id)),
             MembersEvent::Command(id, command) => Some(Input::Command { id, command }),
         };

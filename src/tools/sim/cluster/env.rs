@@ -7,7 +7,7 @@ use std::time::Duration;
 use sloop_replication::ids::TicketId;
 use sloop_replication::membership::{CommandError, CommandId};
 use sloop_wire::ring::{Ring, ShardMap};
-use sloop_wire::types::{Instant, NodeId, Now, WallTime};
+use sloop_wire::types::{CoreId, Instant, NodeId, Now, WallTime};
 
 use super::clock::Clock;
 use crate::checker::Checker;
@@ -37,13 +37,34 @@ pub(crate) struct Endpoint {
     pub cores: ShardMap,
     /// Additional latency of every message to the node.
     pub extra_latency: Duration,
+    /// The fault that slows the node down, apart from a slow WAL or link.
+    pub slowdown: Option<Slowdown>,
     pub clock: Clock,
+}
+
+/// A fault under which a node keeps working, but slowly.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Slowdown {
+    /// Each load of a key takes this much longer.
+    Reads(Duration),
+    /// A tenth of its packets are lost in either direction, and TCP sends them again.
+    PacketLoss,
+    /// The process, or only this core, runs during the last fifth of each period.
+    CpuQuota { period: Duration, core: Option<CoreId> },
 }
 
 impl Endpoint {
     /// Creates the endpoint of a node that is not running.
     pub(crate) fn new(id: NodeId, cores: ShardMap) -> Endpoint {
-        Endpoint { id, pid: None, ready_workers: 0, cores, extra_latency: Duration::ZERO, clock: Clock::default() }
+        Endpoint {
+            id,
+            pid: None,
+            ready_workers: 0,
+            cores,
+            extra_latency: Duration::ZERO,
+            slowdown: None,
+            clock: Clock::default(),
+        }
     }
 }
 

@@ -29,7 +29,7 @@ use sloop_wire::ring::ShardMap;
 
 use self::clock::Suspend;
 use self::env::Endpoint;
-pub(super) use self::env::{Env, NetworkFaults};
+pub(super) use self::env::{Env, NetworkFaults, Slowdown};
 use self::network::LINK_TIMEOUT;
 use self::node::Pause;
 pub(super) use self::node::{DiskImage, PauseScope, SimNode};
@@ -247,6 +247,14 @@ impl Cluster {
 
     /// Delivers an event to a node, or queues it while the node is paused.
     pub(super) fn on_event(&mut self, index: NodeIndex, event: Event) {
+        if let Some(Slowdown::CpuQuota { period, core }) = self.env.endpoints[index].slowdown
+            && core.is_none_or(|core| matches!(event, Event::Core(addr, _) if addr.core == core))
+        {
+            let elapsed = Duration::from_micros(self.env.now.0 % period.as_micros() as u64);
+            if elapsed < period * 4 / 5 {
+                return self.env.schedule(period * 4 / 5 - elapsed, event);
+            }
+        }
         let node = &mut self.nodes[index];
         match &mut node.paused {
             Some(paused) if paused.delays(&event) => paused.queued.push(event),

@@ -9,7 +9,7 @@ use sloop_replication::membership::Transport;
 use sloop_replication::peer::RpcError;
 use sloop_wire::types::CoreId;
 
-use super::env::Env;
+use super::env::{Env, Slowdown};
 use crate::coverage::CoveragePoint;
 use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex, ReplyTo, WorldEvent};
 
@@ -18,6 +18,9 @@ const DETECTION_TIME: (Duration, Duration) = (Duration::from_millis(200), Durati
 
 /// Time after which a link that has moved no byte fails its requests.
 pub(super) const LINK_TIMEOUT: Duration = Duration::from_millis(2_500);
+
+/// TCP's minimum retransmission timeout on Linux.
+const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Round trips that it takes to open a connection.
 const HANDSHAKE_RTTS: u32 = 2;
@@ -115,7 +118,7 @@ impl Env {
     /// Sends a UDP datagram, which may be lost, delayed or duplicated.
     pub(crate) fn send_packet(&mut self, from: NodeIndex, to: NodeIndex, bytes: Bytes) {
         let Some(pid) = self.endpoints[to].pid else { return };
-        if self.is_lost(from, to) {
+        if self.is_lost(from, to) || self.drops_packet(from, to) {
             return;
         }
         if self.rng.per_mille(self.network.duplicate_per_mille) {
@@ -150,6 +153,11 @@ impl Env {
         is_lost
     }
 
+    fn drops_packet(&mut self, from: NodeIndex, to: NodeIndex) -> bool {
+        let is_lossy = [from, to].iter().any(|node| self.endpoints[*node].slowdown == Some(Slowdown::PacketLoss));
+        is_lossy && self.rng.per_mille(100)
+    }
+
     fn detect_loss(&mut self, reply_to: CoreAddr, peer: NodeIndex, request: PeerRequestId) {
         self.log(|_| ".. lost".to_owned());
         let wait = self.rng.duration(DETECTION_TIME.0, DETECTION_TIME.1);
@@ -182,6 +190,9 @@ impl Env {
         let mut delay = self.network_latency() + self.rtt(from, to) / 2 + self.endpoints[to].extra_latency;
         if let Some(slow) = self.network.slow.get(&(from, to)) {
             delay += *slow;
+        }
+        while self.drops_packet(from, to) {
+            delay += RETRANSMISSION_TIMEOUT;
         }
         if self.rng.per_mille(self.network.delay_per_mille) {
             self.coverage.hit(CoveragePoint::Late);

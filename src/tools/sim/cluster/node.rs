@@ -293,6 +293,7 @@ impl SimNode {
             max_hint_bytes: env.config.max_hints_bytes,
             max_queued_bytes: MAX_PENDING_WRITE_BYTES,
             hedge_percent: DEFAULT_HEDGE_PERCENT,
+            avoids_slow_nodes: true,
             tombstone_grace: env.config.tombstone_grace,
             saved_clock: self.store.lsm.flushed_positions().clock(),
         };
@@ -340,6 +341,7 @@ impl SimNode {
             persisted: self.persisted.clone(),
             replication: env.config.replication,
             auto_join: env.config.auto_join,
+            announces_slowness: true,
             seeds: vec![],
             seed: env.rng.next_u64(),
         }

@@ -79,7 +79,8 @@ fn run(text: &str) -> String {
                     append_line(&mut output, &format!("  {message}"));
                 }
                 if let Some(expected) = expected {
-                    assert!(normalize(&result).contains(&normalize(expected)), "{line}\nbut the result is: {result}");
+                    let matches = expected.split(" | ").any(|one| normalize(&result).contains(&normalize(one)));
+                    assert!(matches, "{line}\nbut the result is: {result}");
                 }
             }
             _ => panic!("unknown command: {line}"),

@@ -42,6 +42,7 @@ mod repair_priority;
 mod restart;
 mod secrets;
 mod sliding_window;
+mod slow_nodes;
 mod steady_load;
 mod test_cluster;
 mod tombstones;

@@ -151,6 +151,7 @@ async fn connect(address: SocketAddr, message: &[u8], should_close: bool) {
 fn gossip_packet(node: &TestNode) -> Vec<u8> {
     let cluster = node.get("/admin/node").ok()["cluster"].as_str().map(|id| u128::from_str_radix(id, 16));
     let packet = Packet {
+        lag_report: None,
         version: ClusterVersion::FIRST,
         sender: NodeId(4),
         layout: LayoutId { number: 1, hash: 2 },

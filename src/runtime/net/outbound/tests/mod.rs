@@ -29,8 +29,14 @@ use crate::worker::mailbox::{ControlRequest, Notice};
 
 const ONE_CORE: ShardMap = ShardMap { count: 1, salt: 5 };
 const LAYOUT: LayoutId = LayoutId { number: 3, hash: 4 };
-const SENDER: SenderState =
-    SenderState { layout: LAYOUT, reads_use_layout: true, is_restricted: false, gc_round: 5, time_upper_bound: None };
+const SENDER: SenderState = SenderState {
+    layout: LAYOUT,
+    reads_use_layout: true,
+    is_restricted: false,
+    is_second_hop: false,
+    gc_round: 5,
+    time_upper_bound: None,
+};
 
 /// The results of requests, by id.
 type Completions = Vec<(u64, Result<PeerResponse, RpcError>)>;

@@ -4,6 +4,7 @@
 //!
 //! The ballot must not change without a fault, so any write since the cluster became healthy is in it. The exception is
 //! a higher promise that an earlier fault has left on a minority, where it may go unnoticed for long.
+//! The proposer also changes when a node that a fault has made slow gets its work back.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,6 +30,8 @@ pub(super) struct RoundTrips {
     begun_at: BTreeMap<(Partition, Ballot), Instant>,
     /// When a proposer of each partition was last outbid by a ballot from the time of a fault.
     outbid_at: BTreeMap<Partition, Instant>,
+    /// When a node last changed its mind about who is demoted.
+    reordered_at: Option<Instant>,
     checked: usize,
 }
 
@@ -64,6 +67,12 @@ impl Invariant for RoundTrips {
                     self.outbid_at.insert(access.partition, now);
                 }
             }
+            Observation::ViewChanged { node, view } => {
+                let was_demoted = |id| model.nodes[node].view.as_ref().is_some_and(|before| before.is_demoted(id));
+                if view.members.iter().any(|member| member.is_demoted != was_demoted(member.node)) {
+                    self.reordered_at = Some(now);
+                }
+            }
             Observation::Chosen { key, .. } => {
                 self.chosen_at.insert(model.ring.partition(key), now);
             }
@@ -93,8 +102,8 @@ impl Invariant for RoundTrips {
 impl RoundTrips {
     /// Whether the ballot of a key's partition has had no reason to change since `time`.
     fn is_steady_since(&self, model: &Model, key: &Key, time: Instant) -> bool {
-        let outbid_at = self.outbid_at.get(&model.ring.partition(key));
-        model.is_healthy_since(time) && outbid_at.is_none_or(|outbid_at| *outbid_at + LINGER < time)
+        let changed_at = self.outbid_at.get(&model.ring.partition(key)).copied().max(self.reordered_at);
+        model.is_healthy_since(time) && changed_at.is_none_or(|changed_at| changed_at + LINGER < time)
     }
 
     fn check(&mut self, model: &Model, call: &Call, prepares: usize) -> CheckResult {

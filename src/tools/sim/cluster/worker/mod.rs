@@ -32,7 +32,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, NodeId};
 
 use super::disk::SimStorage;
-use super::env::Env;
+use super::env::{Env, Slowdown};
 use crate::checker::{Observation, PartitionAccess, Vote};
 use crate::coverage::CoveragePoint;
 use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, MembersEvent, ReplyTo, WorldEvent};
@@ -211,7 +211,7 @@ impl SimWorker {
         let is_slow = env.endpoints[self.addr.node].extra_latency != Duration::ZERO;
         self.driver.set_saturated(is_slow);
         self.driver.shard.set_min_window(if is_slow { 1 } else { MIN_WINDOW });
-        self.driver.on_tick();
+        self.driver.on_tick(Duration::ZERO);
         self.drain_inputs(env);
         self.poll_suspended(env);
         self.tick += 1;
@@ -460,6 +460,7 @@ impl SimWorker {
             }
             Effect::CleanedUp { layout } => self.notify_members(MembersEvent::CleanedUp(self.addr.core, layout), env),
             Effect::RolledBack => self.notify_members(MembersEvent::RolledBack, env),
+            Effect::Lags(lags) => self.notify_members(MembersEvent::Lags(self.addr.core, lags), env),
             Effect::Append(append) => {
                 self.record_time(env);
                 for append in split_by_key(&append) {
@@ -553,7 +554,10 @@ impl SimWorker {
                 {
                     self.on_fetched(fetch, store, env);
                 } else {
-                    let latency = env.config.read_time(&mut env.rng);
+                    let mut latency = env.config.read_time(&mut env.rng);
+                    if let Some(Slowdown::Reads(delay)) = env.endpoints[self.addr.node].slowdown {
+                        latency += delay;
+                    }
                     env.schedule(latency, Event::Core(self.addr, CoreEvent::Fetched(fetch)));
                 }
             }

@@ -241,7 +241,8 @@ fn transfer_waits_if_corruption_completes_a_lost_majority() {
          > admin commit at replica3
          > wait 30s
          > step at replica2 -> transfer
-         > get =k at replica3 -> of 2 required
+         # The error depends on whether replica1 is between two attempts at a rebuild.
+         > get =k at replica3 -> of 2 required | a block is corrupt
          > accept the loss at replica1
          > wait until quiescent
          > get =k at replica2 -> found 1",

@@ -260,6 +260,9 @@ impl HistoryRecorder {
         let mut worker = self.worker(nodes);
         worker.label = group.id;
         worker.options = group.options;
+        if group.options.never_hedges {
+            worker.config.hedge_percent = 0;
+        }
         if let Some(routing) = group.options.routing {
             worker.config.routing = routing;
         }

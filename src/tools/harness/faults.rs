@@ -30,10 +30,14 @@ pub enum Fault {
     Slow,
     /// Delayed WAL writes.
     SlowDisk,
+    /// Delayed messages to and from one node.
+    SlowNetwork,
+    /// Frequent short SIGSTOPs, as under a CPU quota.
+    SlowCpu,
 }
 
 /// All transient faults, with their names in logs and reports.
-pub(crate) const FAULTS: [(Fault, &str); 9] = [
+pub(crate) const FAULTS: [(Fault, &str); 11] = [
     (Fault::Kill, "kill"),
     (Fault::Restart, "restart"),
     (Fault::Stall, "stall"),
@@ -43,6 +47,8 @@ pub(crate) const FAULTS: [(Fault, &str); 9] = [
     (Fault::Isolate, "isolate"),
     (Fault::Slow, "slow-links"),
     (Fault::SlowDisk, "slow-disk"),
+    (Fault::SlowNetwork, "slow-network"),
+    (Fault::SlowCpu, "slow-cpu"),
 ];
 
 /// A change to the cluster's members, their weights or their processes.

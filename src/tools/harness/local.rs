@@ -11,9 +11,9 @@ use sloop_wire::ring::region_of;
 
 use crate::addrs::NodeAddrs;
 use crate::cores::RandomCores;
-use crate::network::Network;
+use crate::network::{Delays, Network};
 use crate::process::{self, EnvFilter, NodeCommand, NodeProcess, is_host_variable};
-use crate::proxy::{Delays, Proxy};
+use crate::proxy::Proxy;
 
 /// The memory of a node with [`ClusterConfig::random_cores`], which is the minimum.
 const MIB_PER_CORE: u64 = 96;

@@ -9,8 +9,11 @@ use tokio::time::sleep;
 use crate::faults::{FAULTS, Fault, ShuffleBag, random_millis};
 use crate::local::{LocalNode, Membership};
 use crate::network::Cut;
-use crate::proxy::Delays;
+use crate::network::Delays;
 use crate::{POLL_INTERVAL, Result, TestRun};
+
+/// A throttled node runs for a fifth of each such period.
+const QUOTA_PERIOD: Duration = Duration::from_millis(50);
 
 impl TestRun<'_> {
     /// Injects random faults, one at a time, until the run is over.
@@ -45,7 +48,13 @@ impl TestRun<'_> {
 
     async fn run_fault(&self, fault: Fault, rng: &mut Rng) -> Result<()> {
         match fault {
-            Fault::Kill | Fault::Restart | Fault::Stall | Fault::Pause | Fault::SlowDisk => {
+            Fault::Kill
+            | Fault::Restart
+            | Fault::Stall
+            | Fault::Pause
+            | Fault::SlowDisk
+            | Fault::SlowNetwork
+            | Fault::SlowCpu => {
                 let available = self.nodes_where(LocalNode::is_available);
                 if available.is_empty() {
                     return Ok(());
@@ -56,6 +65,11 @@ impl TestRun<'_> {
                         let delay = random_millis(rng, 5, 300);
                         return self.slow_disk(index, delay, random_millis(rng, 1_000, 5_000)).await;
                     }
+                    Fault::SlowNetwork => {
+                        let delays = Delays { per_thousand: 1_000, min: random_millis(rng, 10, 50), ..Delays::NONE };
+                        return self.slow_link(index, delays, random_millis(rng, 2_000, 5_000)).await;
+                    }
+                    Fault::SlowCpu => random_millis(rng, 2_000, 5_000),
                     Fault::Stall => random_millis(rng, 200, 1_000),
                     Fault::Pause => random_millis(rng, 1_500, 6_000),
                     _ => random_millis(rng, 0, 3_000),
@@ -80,7 +94,7 @@ impl TestRun<'_> {
         }
     }
 
-    /// Kills, stops or pauses a node, and brings it back after `duration`.
+    /// Kills, stops, pauses or throttles a node, and brings it back after `duration`.
     pub async fn disrupt_node(&self, index: usize, fault: Fault, duration: Duration) -> Result<()> {
         self.lock(index).await;
         let result = self.disrupt_locked(index, fault, duration).await;
@@ -95,6 +109,15 @@ impl TestRun<'_> {
             self.cluster.borrow().nodes[index].signal(Signal::STOP);
             self.let_fault_last(duration).await;
             self.cluster.borrow().nodes[index].signal(Signal::CONT);
+            return Ok(());
+        }
+        if fault == Fault::SlowCpu {
+            for _ in 0..duration.as_millis() / QUOTA_PERIOD.as_millis() {
+                self.cluster.borrow().nodes[index].signal(Signal::STOP);
+                sleep(QUOTA_PERIOD * 4 / 5).await;
+                self.cluster.borrow().nodes[index].signal(Signal::CONT);
+                sleep(QUOTA_PERIOD / 5).await;
+            }
             return Ok(());
         }
         if fault == Fault::Kill {
@@ -144,11 +167,15 @@ impl TestRun<'_> {
         Ok(self.log.event(&format!("{target} from {}: healed", others.join(" ")))?)
     }
 
-    /// Delays messages on the connections that other nodes open to this one, for `duration`.
+    /// Delays the requests and responses between this node and the others, for `duration`.
     pub async fn slow_link(&self, index: usize, delays: Delays, duration: Duration) -> Result<()> {
-        self.log
-            .fault(Fault::Slow.name(), &format!("{}, delayed by {:?}, {duration:?}", self.name(index), delays.min))?;
-        self.delay_links(&[index], delays, duration).await;
+        self.log.fault(
+            Fault::SlowNetwork.name(),
+            &format!("{}, delayed by {:?}, {duration:?}", self.name(index), delays.min),
+        )?;
+        self.cluster.borrow().network.set_delays(&self.name(index), Some(delays));
+        self.let_fault_last(duration).await;
+        self.cluster.borrow().network.set_delays(&self.name(index), None);
         Ok(())
     }
 

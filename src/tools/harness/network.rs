@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use sloop_loadgen::workload::Rng;
 use sloop_wire::types::NodeId;
 use tokio::sync::watch;
 
@@ -20,6 +21,32 @@ pub enum Cut {
     UdpOnly,
 }
 
+/// The distribution of message delays. Later messages overtake delayed ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Delays {
+    /// Number of frames per thousand that are delayed.
+    pub per_thousand: u64,
+    /// The minimum delay.
+    pub min: Duration,
+    /// The maximum of a uniformly distributed additional delay.
+    pub jitter: Duration,
+}
+
+impl Delays {
+    /// No delays.
+    pub const NONE: Delays = Delays { per_thousand: 0, min: Duration::ZERO, jitter: Duration::ZERO };
+    /// Delays 5% of the frames by half a second.
+    pub const OCCASIONAL: Delays = Delays { per_thousand: 50, min: Duration::from_millis(500), jitter: Duration::ZERO };
+
+    /// Returns the delay of the next frame, or `None` if it is not delayed.
+    pub(crate) fn sample(self, rng: &mut Rng) -> Option<Duration> {
+        if rng.below(1_000) >= self.per_thousand {
+            return None;
+        }
+        Some(self.min + Duration::from_micros(rng.below(self.jitter.as_micros() as u64 + 1)))
+    }
+}
+
 /// The links between all nodes of a cluster. Proxies enforce its cuts and its latency.
 #[derive(Debug, Default)]
 pub struct Network(watch::Sender<NetworkState>);
@@ -34,6 +61,8 @@ struct NetworkState {
     regions: BTreeMap<NodeId, String>,
     /// The round-trip time between any two regions.
     region_rtt: Duration,
+    /// The delays on all links of the nodes whose network is slow.
+    delays: BTreeMap<NodeId, Delays>,
 }
 
 impl NetworkState {
@@ -55,6 +84,15 @@ pub(crate) struct Links {
 }
 
 impl Network {
+    /// Delays the requests and responses on all links of a node. `None` ends that.
+    pub(crate) fn set_delays(&self, name: &str, delays: Option<Delays>) {
+        let node = NodeId::from_name(name);
+        self.0.send_modify(|state| match delays {
+            Some(delays) => _ = state.delays.insert(node, delays),
+            None => _ = state.delays.remove(&node),
+        });
+    }
+
     /// Adds a node, and returns the view for its proxy.
     pub(crate) fn register(&self, name: &str, addrs: NodeAddrs) -> Links {
         let node = NodeId::from_name(name);
@@ -93,6 +131,12 @@ impl Network {
 }
 
 impl Links {
+    /// Returns the delays of a link if either end has a slow network.
+    pub(crate) fn delays(&self, from: NodeId, to: NodeId) -> Option<Delays> {
+        let state = self.state.borrow();
+        state.delays.get(&from).or(state.delays.get(&to)).copied()
+    }
+
     /// Returns how long a UDP packet from `source` takes to reach this node, or `None` if it is lost.
     pub(crate) fn udp_latency(&self, source: SocketAddr) -> Option<Duration> {
         let state = self.state.borrow();

@@ -19,7 +19,7 @@ use crate::cores::RandomCores;
 use crate::event_log::EventLog;
 use crate::faults::{FAULTS, TOPOLOGY_CHANGES};
 use crate::local::ClusterConfig;
-use crate::proxy::Delays;
+use crate::network::Delays;
 use crate::workloads::{ClientWorkload, RedisKeys};
 use crate::{Error, POLL_INTERVAL, Result, TestRun};
 

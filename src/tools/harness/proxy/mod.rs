@@ -30,7 +30,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until};
 
 use crate::addrs::NodeAddrs;
-use crate::network::{Links, Network};
+use crate::network::{Delays, Links, Network};
 
 /// Size of the header of a handshake message: "SLOP" and the length (docs/reference/protocol.md).
 const MESSAGE_HEADER_BYTES: usize = 6;
@@ -50,32 +50,6 @@ const FRAME_HEADER_BYTES: usize = 4 + 8 + 1;
 const PROBE: u8 = 0x2a;
 /// Maximum number of frames that a stalled connection buffers before it applies backpressure.
 const MAX_QUEUED_FRAMES: usize = 16;
-
-/// The distribution of message delays. Later messages overtake delayed ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Delays {
-    /// Number of frames per thousand that are delayed.
-    pub per_thousand: u64,
-    /// The minimum delay.
-    pub min: Duration,
-    /// The maximum of a uniformly distributed additional delay.
-    pub jitter: Duration,
-}
-
-impl Delays {
-    /// No delays.
-    pub const NONE: Delays = Delays { per_thousand: 0, min: Duration::ZERO, jitter: Duration::ZERO };
-    /// Delays 5% of the frames by half a second.
-    pub const OCCASIONAL: Delays = Delays { per_thousand: 50, min: Duration::from_millis(500), jitter: Duration::ZERO };
-
-    /// Returns the delay of the next frame, or `None` if it is not delayed.
-    fn sample(self, rng: &mut Rng) -> Option<Duration> {
-        if rng.below(1_000) >= self.per_thousand {
-            return None;
-        }
-        Some(self.min + Duration::from_micros(rng.below(self.jitter.as_micros() as u64 + 1)))
-    }
-}
 
 /// A proxy that runs on its own thread until it is dropped.
 #[derive(Debug)]
@@ -297,7 +271,7 @@ impl Shared {
                 if region_latency.is_some() && kind != usize::from(PROBE) {
                     self.bytes_between_regions.fetch_add(frame.len() as u64, Ordering::Relaxed);
                 }
-                let delay = self.delays.borrow().sample(&mut rng);
+                let delay = self.links.delays(from, to).unwrap_or(*self.delays.borrow()).sample(&mut rng);
                 self.delayed_frames.fetch_add(u64::from(delay.is_some()), Ordering::Relaxed);
                 let delay = delay.unwrap_or_default() + region_latency.unwrap_or_default();
                 let due = if delay.is_zero() { None } else { Some(now() + delay) };

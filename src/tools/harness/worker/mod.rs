@@ -51,6 +51,8 @@ pub struct RequestOptions {
     pub staleness: Option<Duration>,
     /// Whether requests go directly to a replica of their key. By default, half of the clients route this way.
     pub routing: Option<bool>,
+    /// Whether the client neither hedges nor avoids the nodes that it finds slow.
+    pub never_hedges: bool,
 }
 
 /// The versions that a write replaces, expressed both for the checker and for the wire protocol.

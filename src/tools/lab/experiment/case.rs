@@ -26,6 +26,7 @@ pub struct ClusterCase {
     pub links: Delay,
     pub repairs: RepairOrder,
     pub hints: bool,
+    pub sac: bool,
     pub settings: Vec<Setting>,
 }
 
@@ -39,12 +40,13 @@ pub struct Setting {
 }
 
 /// The dimensions in which cases and client groups can differ.
-pub(crate) const CASE_DIMENSIONS: [Dimension; 12] = [
+pub(crate) const CASE_DIMENSIONS: [Dimension; 13] = [
     Dimension::Nodes,
     Dimension::Quorum,
     Dimension::Links,
     Dimension::Repairs,
     Dimension::Hints,
+    Dimension::Sac,
     Dimension::Settings,
     Dimension::Clients,
     Dimension::Workload,
@@ -110,6 +112,7 @@ impl Case {
             Dimension::Links => cluster.links.to_string(),
             Dimension::Repairs => cluster.repairs.to_string(),
             Dimension::Hints => cluster.hints.to_string(),
+            Dimension::Sac => cluster.sac.to_string(),
             Dimension::Settings => cluster.swept_settings()?,
             Dimension::Clients => clients?.name.clone(),
             Dimension::Workload => clients?.workload.as_ref()?.name.clone(),
@@ -168,6 +171,7 @@ fn cluster_case(cluster: &ClusterSpec, combinations: &mut Combinations) -> Clust
         links: *combinations.pick(&cluster.links),
         repairs: *combinations.pick(&cluster.repairs),
         hints: *combinations.pick(&cluster.hints),
+        sac: *combinations.pick(&cluster.sac),
     }
 }
 

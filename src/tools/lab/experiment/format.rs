@@ -56,6 +56,8 @@ pub struct ClusterSpec {
     pub repairs: Sweep<RepairOrder>,
     /// Whether hinted handoff is enabled.
     pub hints: Sweep<bool>,
+    /// Whether nodes and clients hedge requests and avoid slow nodes.
+    pub sac: Sweep<bool>,
     /// Other settings (docs/reference/configuration.md).
     pub settings: BTreeMap<String, Sweep<Text>>,
 }
@@ -75,6 +77,7 @@ impl Default for ClusterSpec {
             links: Delay::default().into(),
             repairs: RepairOrder::Urgency.into(),
             hints: true.into(),
+            sac: true.into(),
             settings: BTreeMap::new(),
         }
     }
@@ -250,7 +253,7 @@ pub struct FaultSpec {
     pub to: Option<NodeSelector>,
     /// Option of `cut`: only messages from `cut` to `to` are lost.
     pub one_way: bool,
-    /// Nodes whose incoming messages from other nodes are delayed by `delay`.
+    /// Nodes whose messages to and from other nodes are delayed by `delay`.
     pub slow: Option<NodeSelector>,
     /// Nodes whose write-ahead log takes `delay` longer for each write.
     pub slow_disk: Option<NodeSelector>,
@@ -297,8 +300,14 @@ pub struct Assertion {
 impl Assertion {
     /// Returns whether the assertion depends on injected faults, link delays or node settings.
     pub(super) fn needs_local_cluster(&self) -> bool {
-        const NODE_DIMENSIONS: [Dimension; 5] =
-            [Dimension::Nodes, Dimension::Links, Dimension::Repairs, Dimension::Hints, Dimension::Settings];
+        const NODE_DIMENSIONS: [Dimension; 6] = [
+            Dimension::Nodes,
+            Dimension::Links,
+            Dimension::Repairs,
+            Dimension::Hints,
+            Dimension::Sac,
+            Dimension::Settings,
+        ];
         let counts_anomalies =
             matches!(self.measure, Some(Measure::Failed | Measure::Absent | Measure::Stale | Measure::Violations));
         let mut named = self.filter.keys().chain(self.relative_to.iter().flat_map(BTreeMap::keys));
@@ -384,6 +393,7 @@ names! {
         Links = "links", "delay between nodes";
         Repairs = "repairs", "repair order";
         Hints = "hints", "hints";
+        Sac = "sac", "SAC";
         /// Other swept settings of the nodes.
         Settings = "settings", "settings";
         Clients = "clients", "clients";

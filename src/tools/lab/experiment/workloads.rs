@@ -68,8 +68,9 @@ impl ClientSpec {
             write_quorum,
             deadline: case.clients[group].deadline,
             staleness: self.staleness(),
-            // These requests must go through particular nodes, so token-aware routing is off.
-            routing: if self.read_after.is_empty() && self.via.is_empty() { None } else { Some(false) },
+            // Token-aware routing is off for requests that must go through particular nodes.
+            routing: Some(self.read_after.is_empty() && self.via.is_empty()),
+            never_hedges: !case.cluster.sac,
         }
     }
 

@@ -171,7 +171,7 @@ fn extreme(experiment: &Experiment, assertion: &Assertion, is_high: bool) -> Exp
                 };
                 let operation = if number % 2 == 0 { "get" } else { "put" };
                 let (seconds, mut latency_us) = step(number);
-                if is_selected && !assertion.growth && assertion.measure == Some(Measure::P99) {
+                if is_selected && !assertion.growth && matches!(assertion.measure, Some(Measure::P95 | Measure::P99)) {
                     latency_us = u32::MAX;
                 }
                 Sample {

@@ -7,7 +7,7 @@ use std::{fs, io};
 use sloop_harness::clients::HistoryRecorder;
 use sloop_harness::event_log::EventLog;
 use sloop_harness::local::ClusterConfig;
-use sloop_harness::proxy::Delays;
+use sloop_harness::network::Delays;
 use sloop_harness::{Error, Result, TestRun};
 
 use super::RunOptions;
@@ -144,6 +144,9 @@ fn flags(spec: &ClusterSpec, case: &ClusterCase) -> Vec<String> {
     }
     if !case.hints {
         flags.push("--no-hints".to_owned());
+    }
+    if !case.sac {
+        flags.push("--no-sac".to_owned());
     }
     if case.repairs == RepairOrder::Fifo {
         flags.push("--fifo-repairs".to_owned());

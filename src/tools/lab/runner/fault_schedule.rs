@@ -48,7 +48,7 @@ impl CaseRun<'_, '_> {
             (&fault.kill, Action::Fault(Kind::Kill), "killed"),
             (&fault.stop, Action::Fault(Kind::Restart), "stopped"),
             (&fault.pause, Action::Fault(Kind::Pause), "paused"),
-            (&fault.slow, Action::Fault(Kind::Slow), "slow"),
+            (&fault.slow, Action::Fault(Kind::SlowNetwork), "slow"),
             (&fault.slow_disk, Action::Fault(Kind::SlowDisk), "slow disk"),
             (&fault.leave, Action::Change(TopologyChange::Leave), "leaves"),
             (&fault.lose_disk, Action::Change(TopologyChange::Wipe), "lost its disk"),
@@ -119,7 +119,7 @@ impl CaseRun<'_, '_> {
         let time = self.fault_duration(fault);
         let delay = fault.delay.unwrap_or_default();
         match action {
-            Action::Fault(Kind::Slow) => {
+            Action::Fault(Kind::SlowNetwork) => {
                 test_run.slow_link(node, delays(delay, fault.share.unwrap_or(100.0)), time).await?
             }
             Action::Fault(Kind::SlowDisk) => test_run.slow_disk(node, delay.max.0, time).await?,

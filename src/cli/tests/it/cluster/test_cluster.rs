@@ -9,7 +9,8 @@ use serde_json::Value;
 use sloop_harness::addrs::NodeAddrs;
 use sloop_harness::local::{ClusterConfig, LocalCluster, LocalNode};
 use sloop_harness::network::Cut;
-use sloop_harness::proxy::{Delays, Traffic};
+use sloop_harness::network::Delays;
+use sloop_harness::proxy::Traffic;
 use tempfile::TempDir;
 
 use crate::command::{Finished, Run};

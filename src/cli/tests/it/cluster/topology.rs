@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use rustix::process::Signal;
-use sloop_harness::proxy::Delays;
+use sloop_harness::network::Delays;
 use sloop_loadgen::now;
 use sloop_loadgen::workload::Rng;
 

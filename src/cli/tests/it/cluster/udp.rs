@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sloop_harness::network::Cut;
-use sloop_harness::proxy::Delays;
+use sloop_harness::network::Delays;
 
 use super::test_cluster::TestCluster;
 use crate::harness::sleep;

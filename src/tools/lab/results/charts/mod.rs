@@ -36,7 +36,7 @@ fn group_into_panels<'a>(result: &'a ExperimentResult, plot: &Plot, x: Option<Di
     for mut selection in result.select(&plot.filter, &by) {
         let mut next = |is_given: bool| if is_given { selection.values.remove(0) } else { String::new() };
         let title = plot.panels.map_or_else(String::new, |dimension| format!("{} {}", dimension.name(), next(true)));
-        let series = next(plot.by.is_some());
+        let series = plot.by.map_or_else(String::new, |by| series_name(by, next(true)));
         let i = panels.iter().position(|panel| panel.title == title).unwrap_or_else(|| {
             panels.push(PanelData { title, series: vec![] });
             panels.len() - 1
@@ -47,6 +47,15 @@ fn group_into_panels<'a>(result: &'a ExperimentResult, plot: &Plot, x: Option<Di
         }
     }
     panels
+}
+
+/// Names the series in which a dimension has this value.
+fn series_name(dimension: Dimension, value: String) -> String {
+    match (dimension, value.as_str()) {
+        (Dimension::Sac | Dimension::Hints, "true") => format!("with {}", dimension.label()),
+        (Dimension::Sac | Dimension::Hints, "false") => format!("without {}", dimension.label()),
+        _ => value,
+    }
 }
 
 /// Creates a legend, which is empty if there is only one name.

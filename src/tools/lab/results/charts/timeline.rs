@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{axis_for_measure, capitalize, group_into_panels, legend, line, line_name, measures, new_figure};
+use super::{
+    axis_for_measure, capitalize, group_into_panels, legend, line, line_name, measures, new_figure, series_name,
+};
 use crate::experiment::{Dimension, Measure, Plot, Sweep};
 use crate::plot::{Axis, Figure, LegendEntry, Panel, Shape};
 use crate::results::aggregate::{SampleSet, Selection, seconds};
@@ -80,7 +82,8 @@ fn metric_timeline(result: &ExperimentResult, plot: &Plot, metrics: &[String]) -
     for metric in metrics {
         let mut lines = vec![];
         for run in &runs {
-            let name = plot.by.and_then(|by| result.cases[run.case].value(by, 0)).unwrap_or_default();
+            let name =
+                plot.by.and_then(|by| Some(series_name(by, result.cases[run.case].value(by, 0)?))).unwrap_or_default();
             lines.extend(metric_lines(run, metric, by_node, &name));
         }
         panels.push((metric, None, lines));

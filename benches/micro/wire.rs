@@ -37,7 +37,8 @@ fn put(bytes: usize) -> ClientRequest {
 }
 
 fn found(bytes: usize) -> ClientResponse {
-    let sibling = Sibling { dot: dot(0, 7), value: value(bytes), written_at: WRITTEN_AT, expires_at: None };
+    let sibling =
+        Sibling { field: None, dot: dot(0, 7), value: value(bytes), written_at: WRITTEN_AT, expires_at: None };
     let result = ReadResult { siblings: vec![sibling], context: CONTEXT, quorum: QUORUM, replica_names: vec![] };
     ClientResponse::Single(Ok(Reply::Read(result)))
 }

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use super::client::Client;
 use super::error::{Error, Result};
 use super::operation::{Entry, Operation};
+use super::patch::Patch;
 use super::retry::{Attempts, into_reply};
 use super::ring::Target;
 
@@ -59,12 +60,20 @@ impl Client {
         self.execute_all(pairs.into_iter().map(|(key, value)| self.put(key, value)).collect()).await
     }
 
+    /// Patches many keys like [`Client::patch`], and otherwise works like [`Client::put_many`].
+    pub async fn patch_many<K: AsRef<[u8]>>(
+        &self,
+        patches: impl IntoIterator<Item = (K, Patch)>,
+    ) -> Vec<Result<WriteResult>> {
+        self.execute_all(patches.into_iter().map(|(key, patch)| self.patch(key, patch)).collect()).await
+    }
+
     /// Executes operations in batches. An invalid operation returns its error without being sent.
     async fn execute_all<T>(&self, operations: Vec<Operation<T>>) -> Vec<Result<T>> {
         let mut requests = Vec::with_capacity(operations.len());
         let mut prepared = Vec::with_capacity(operations.len());
         for operation in operations {
-            match operation.request {
+            match operation.request.and_then(|(key, request)| Ok(request.validate().map(|()| (key, request))?)) {
                 Ok((key, request)) => {
                     requests.push(request);
                     prepared.push(Ok((key, operation.parse_reply)));

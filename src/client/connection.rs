@@ -271,7 +271,7 @@ async fn perform_handshake(
     let mut stream = transport::open(config, node, socket).await?;
     let handshake = Handshake {
         versions: SUPPORTED_VERSIONS,
-        features: Features::PROGRESS,
+        features: Features::CLIENT,
         kind: ConnectionKind::Client,
         core,
         token: config.token.clone(),

@@ -257,8 +257,10 @@ impl HedgeState {
                 Some((timeout / 2).min(network_time + 2 * delay))
             }
             ClientRequest::Single(Request::Get(_)) => Some(network_time + 2 * delay),
+            // A second attempt could count an add twice, or bring a removed field back.
+            ClientRequest::Single(Request::Patch(_)) => None,
             ClientRequest::Single(request) if request.operation().is_some() => {
-                let is_large = request.value().is_some_and(|value| value.len() > LARGE_FRAME_BYTES);
+                let is_large = request.value_bytes() > LARGE_FRAME_BYTES;
                 let min_wait = if is_large { LARGE_WRITE_HEDGE_AFTER } else { WRITE_HEDGE_DELAY };
                 let max_wait = (time_left / 2).saturating_sub(network_time);
                 // The fastest replica sets the standard, so that a slow one stands out. Without routing, any node may.

@@ -21,6 +21,7 @@ mod client;
 mod hedge;
 mod retry;
 mod operation;
+mod patch;
 mod update;
 mod batch;
 mod scan;
@@ -34,8 +35,8 @@ mod tests;
 struct Manual;
 
 pub use sloop_wire::message::{
-    ContextError, EditError, EditResult, NodeInfo, OperationNumber, Precondition, QuorumReport, ServerError, Sibling,
-    VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
+    ContextError, EditError, EditResult, Field, NodeInfo, OperationNumber, Precondition, QuorumReport, ServerError,
+    Sibling, VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
 };
 pub use sloop_wire::pager::{Cursor, CursorError};
 pub use sloop_wire::quorum::LOCAL_QUORUM;
@@ -47,5 +48,6 @@ pub use self::config::{ClientConfig, IntoAddrs};
 pub use self::error::{Error, Result};
 pub use self::lock::Lock;
 pub use self::operation::{Entry, Operation, Written};
+pub use self::patch::Patch;
 pub use self::scan::Listing;
 pub use self::update::{Change, Mergeable};

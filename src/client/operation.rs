@@ -14,7 +14,7 @@ use super::client::Client;
 use super::error::{Error, Result};
 use super::writers::Writer;
 
-/// A request for one key. Nothing is sent until it is awaited. A get returns an [`Entry`], a put or delete returns a
+/// A request for one key. Nothing is sent until it is awaited. A get returns an [`Entry`], a put, patch or delete a
 /// [`WriteResult`], and a touch or add returns an [`EditResult`].
 ///
 /// # Errors
@@ -41,7 +41,7 @@ use super::writers::Writer;
 #[derive(Clone, Debug)]
 #[must_use = "an operation is sent when it is awaited"]
 pub struct Operation<T> {
-    client: Client,
+    pub(super) client: Client,
     /// The request, or the error to return when the operation is awaited if the key or value is too long.
     pub(super) request: Result<(Key, Request)>,
     pub(super) parse_reply: fn(Key, Reply) -> Result<T>,
@@ -52,7 +52,7 @@ pub struct Operation<T> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     key: Key,
-    result: ReadResult,
+    pub(super) result: ReadResult,
 }
 
 /// The result of an operation that writes, and so can have an expiry and an operation ID. This trait is sealed.
@@ -121,7 +121,7 @@ impl Client {
 }
 
 impl<T> Operation<T> {
-    fn new(
+    pub(super) fn new(
         client: &Client,
         key: impl AsRef<[u8]>,
         request: impl FnOnce(Key) -> Result<Request>,
@@ -173,12 +173,18 @@ impl Entry {
         Entry { key, result }
     }
 
+    /// Returns the reply as the node has sent it.
+    #[doc(hidden)]
+    pub fn reply(&self) -> &ReadResult {
+        &self.result
+    }
+
     /// Returns the key that was read.
     pub fn key(&self) -> &Key {
         &self.key
     }
 
-    /// Returns the key's only value, or `None` if it is absent.
+    /// Returns the key's only value, or `None` if it is absent or has only [fields](Entry::fields).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -203,27 +209,26 @@ impl Entry {
     /// [`Error::Siblings`] if concurrent writes have left several values, so that none is ignored by accident. Resolve
     /// them with [`Entry::merged`] or [`Entry::latest`]. A linearizable key never has siblings.
     pub fn value(&self) -> Result<Option<&Bytes>> {
-        match self.siblings() {
-            [] => Ok(None),
-            [only] => Ok(Some(only.value.bytes())),
-            siblings => Err(Error::Siblings { key: self.key.clone(), count: siblings.len() }),
+        match self.result.opaque_values().count() {
+            0 | 1 => Ok(self.latest().map(|only| only.value.bytes())),
+            count => Err(Error::Siblings { key: self.key.clone(), count }),
         }
     }
 
-    /// Returns all live siblings. There is more than one if the key was written concurrently.
+    /// Returns all live siblings. There is more than one if the key was written concurrently, or has fields.
     pub fn siblings(&self) -> &[Sibling] {
         &self.result.siblings
     }
 
-    /// Returns whether the key has no value, because it was never written, was deleted or has expired.
+    /// Returns whether the key has no value or field, because it was never written, was deleted or has expired.
     pub fn is_absent(&self) -> bool {
         self.result.siblings.is_empty()
     }
 
     /// Returns the sibling with the latest timestamp. The other siblings are just as valid, so merge them before
-    /// writing a value back.
+    /// writing a value back. Fields are left out.
     pub fn latest(&self) -> Option<&Sibling> {
-        self.result.siblings.iter().max_by_key(|sibling| (sibling.written_at, sibling.dot))
+        self.result.opaque_values().max_by_key(|sibling| (sibling.written_at, sibling.dot))
     }
 
     /// Returns when the last sibling expires, or `None` if the key is absent or a sibling never expires. Pass it to
@@ -298,8 +303,12 @@ impl Operation<Entry> {
 impl Operation<WriteResult> {
     /// Sets the causal context, so that the write replaces exactly the siblings covered by an [`Entry`], an earlier
     /// [`WriteResult`] or a saved [`Entry::context`]. Concurrent writes remain as siblings. [`WriteMode::Sibling`]
-    /// replaces nothing.
-    pub fn context(self, context: impl Into<WriteMode>) -> Operation<WriteResult> {
+    /// replaces nothing. A patch takes no context.
+    pub fn context(mut self, context: impl Into<WriteMode>) -> Operation<WriteResult> {
+        if let Ok((_, Request::Patch(_))) = self.request {
+            let reason = "a patch has no context or condition: omit it".to_owned();
+            self.request = Err(ServerError::Malformed { reason }.into());
+        }
         self.with_request(|request| {
             if let Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. }) = request {
                 *mode = context.into();
@@ -362,6 +371,11 @@ impl<T: Written> Operation<T> {
         self.with_options(|options| options.expiry = Some(Expiry::At(time)))
     }
 
+    /// Marks a write as one that you have sent before, with the same [operation ID](Operation::operation_id).
+    pub fn retry(self) -> Operation<T> {
+        self.with_options(|options| options.retry = true)
+    }
+
     /// Sets the write's operation ID (an idempotency key). Writing the same key again with the same ID has no effect,
     /// even from another process. Nodes remember an ID for up to ten minutes after the value that it wrote is replaced.
     /// By default the client generates a unique ID for each write.
@@ -406,7 +420,7 @@ fn parse_read(key: Key, reply: Reply) -> Result<Entry> {
     }
 }
 
-fn parse_write(_: Key, reply: Reply) -> Result<WriteResult> {
+pub(super) fn parse_write(_: Key, reply: Reply) -> Result<WriteResult> {
     match reply {
         Reply::Write(written) => Ok(written),
         other => Err(Error::unexpected("a write", &other)),

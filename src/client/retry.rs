@@ -430,6 +430,7 @@ fn kind(request: &ClientRequest) -> &'static str {
     match request {
         ClientRequest::Single(Request::Get(_)) => "get",
         ClientRequest::Single(Request::Put(_)) => "put",
+        ClientRequest::Single(Request::Patch(_)) => "patch",
         ClientRequest::Single(Request::Delete(_)) => "delete",
         ClientRequest::Single(Request::Edit(_) | Request::Group(_)) => "edit",
         ClientRequest::Single(Request::Siblings(_)) => "siblings",

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sloop_wire::backoff::Backoff;
-use sloop_wire::message::{ServerError, WriteResult};
-use sloop_wire::types::Key;
+use sloop_wire::message::{RequestOptions, ServerError, WriteResult};
+use sloop_wire::quorum::LOCAL_QUORUM;
 use tokio::time::sleep;
 
 use super::client::Client;
 use super::error::{Error, Result};
-use super::operation::Entry;
+use super::operation::{Entry, Operation};
 
 /// Backoff after an update of a linearizable key has lost to another write.
 const CONFLICT_BACKOFF: Backoff = Backoff { min: Duration::from_millis(1), max: Duration::from_millis(50) };
@@ -85,8 +85,12 @@ impl Entry {
     /// Merges all siblings into one value. Returns `None` if the key is absent.
     ///
     /// # Errors
-    /// [`Error::Undecodable`] if a sibling cannot be decoded as `T`.
+    /// [`Error::Undecodable`] if a sibling cannot be decoded as `T`, or if the key has fields.
     pub fn merged<T: Mergeable>(&self) -> Result<Option<T>> {
+        if self.result.has_fields() {
+            let reason = "it has fields, which a merged value would replace: use a patch".to_owned();
+            return Err(Error::Undecodable { key: self.key().clone(), reason });
+        }
         let values = self.siblings().iter().map(|sibling| T::from_bytes(sibling.value.as_bytes()));
         let merged = values.reduce(|merged, value| {
             let mut merged = merged?;
@@ -99,7 +103,7 @@ impl Entry {
 
 impl Client {
     /// Reads a key, passes it to `change` and applies the result (read-modify-write). Returns `None` if nothing was
-    /// written.
+    /// written. To give the read options, use [`Operation::update`].
     ///
     /// On a linearizable key the update is atomic: it writes by compare-and-set, and starts again with a new read for
     /// as long as other writes intervene, so `change` may run several times. On an ordinary key it runs once, and a
@@ -127,13 +131,13 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Fails if the read or the write fails; see [`Operation`](super::Operation).
+    /// Fails if the read or the write fails; see [`Operation`].
     pub async fn update(
         &self,
         key: impl AsRef<[u8]>,
-        mut change: impl FnMut(&Entry) -> Change,
+        change: impl FnMut(&Entry) -> Change,
     ) -> Result<Option<WriteResult>> {
-        self.try_update(key, |entry| Ok(change(entry))).await
+        self.get(key).update(change).await
     }
 
     /// Works like [`Client::update`], but `change` may fail, in which case nothing is written.
@@ -143,28 +147,9 @@ impl Client {
     pub async fn try_update<E: From<Error>>(
         &self,
         key: impl AsRef<[u8]>,
-        mut change: impl FnMut(&Entry) -> std::result::Result<Change, E>,
+        change: impl FnMut(&Entry) -> std::result::Result<Change, E>,
     ) -> std::result::Result<Option<WriteResult>, E> {
-        let key = Key::new(key).map_err(Error::from)?;
-        let mut conflicts = 0_u32;
-        loop {
-            let entry = self.get(&key).await?;
-            let put = |value| self.put(&key, value);
-            let write = match (change(&entry)?, entry.expires_at()) {
-                (Change::Put(value), Some(expires_at)) => put(value).expires_at(expires_at),
-                (Change::PutWithTtl(value, Some(ttl)), _) => put(value).ttl(ttl),
-                (Change::Put(value) | Change::PutWithTtl(value, None), _) => put(value),
-                (Change::Delete, _) => self.delete(&key),
-                (Change::Keep, _) => return Ok(None),
-            };
-            match write.context(&entry).await {
-                Err(Error::Server(ServerError::AlreadyExpired { .. })) if !key.is_linearizable() => return Ok(None),
-                Err(Error::Server(ServerError::AlreadyExpired { .. } | ServerError::PreconditionFailed { .. })) => {}
-                written => return Ok(Some(written?)),
-            }
-            conflicts = conflicts.saturating_add(1);
-            sleep(self.with_jitter(CONFLICT_BACKOFF.delay(conflicts))).await;
-        }
+        self.get(key).try_update(change).await
     }
 
     /// Reads a key, merges its siblings, applies `modify` and writes the result back if it has changed. An absent key
@@ -174,11 +159,63 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Undecodable`] if a sibling cannot be decoded as `T`, or the error of the read or the write.
-    pub async fn modify<T: Mergeable + Default>(
-        &self,
-        key: impl AsRef<[u8]>,
-        mut modify: impl FnMut(&mut T),
-    ) -> Result<T> {
+    pub async fn modify<T: Mergeable + Default>(&self, key: impl AsRef<[u8]>, modify: impl FnMut(&mut T)) -> Result<T> {
+        self.get(key).modify(modify).await
+    }
+}
+
+/// Read-modify-write with the options of this read. With [`quorum(1)`](Operation::quorum), it succeeds as long as one
+/// replica is reachable and a put succeeds; the values that the read has missed remain as siblings.
+///
+/// The write has the same deadline and strictness. It uses the cluster's W, or a local quorum if the read does.
+impl Operation<Entry> {
+    /// Works like [`Client::update`].
+    ///
+    /// # Errors
+    /// Fails if the read or the write fails.
+    pub async fn update(self, mut change: impl FnMut(&Entry) -> Change) -> Result<Option<WriteResult>> {
+        self.try_update(|entry| Ok(change(entry))).await
+    }
+
+    /// Works like [`Client::try_update`].
+    ///
+    /// # Errors
+    /// Returns the error from `change`, or that of the read or the write.
+    pub async fn try_update<E: From<Error>>(
+        self,
+        mut change: impl FnMut(&Entry) -> std::result::Result<Change, E>,
+    ) -> std::result::Result<Option<WriteResult>, E> {
+        let (key, read) = self.request.clone()?;
+        let RequestOptions { quorum, strict, timeout_ms, .. } = read.options();
+        let quorum = if quorum == LOCAL_QUORUM { quorum } else { 0 };
+        let mut conflicts = 0_u32;
+        loop {
+            let entry = self.clone().await?;
+            let put = |value| self.client.put(&key, value);
+            let write = match (change(&entry)?, entry.expires_at()) {
+                (Change::Put(value), Some(expires_at)) => put(value).expires_at(expires_at),
+                (Change::PutWithTtl(value, Some(ttl)), _) => put(value).ttl(ttl),
+                (Change::Put(value) | Change::PutWithTtl(value, None), _) => put(value),
+                (Change::Delete, _) => self.client.delete(&key),
+                (Change::Keep, _) => return Ok(None),
+            };
+            let write =
+                write.with_options(|options| *options = RequestOptions { quorum, strict, timeout_ms, ..*options });
+            match write.context(&entry).await {
+                Err(Error::Server(ServerError::AlreadyExpired { .. })) if !key.is_linearizable() => return Ok(None),
+                Err(Error::Server(ServerError::AlreadyExpired { .. } | ServerError::PreconditionFailed { .. })) => {}
+                written => return Ok(Some(written?)),
+            }
+            conflicts = conflicts.saturating_add(1);
+            sleep(self.client.with_jitter(CONFLICT_BACKOFF.delay(conflicts))).await;
+        }
+    }
+
+    /// Works like [`Client::modify`].
+    ///
+    /// # Errors
+    /// [`Error::Undecodable`] if a sibling cannot be decoded as `T`, or the error of the read or the write.
+    pub async fn modify<T: Mergeable + Default>(self, mut modify: impl FnMut(&mut T)) -> Result<T> {
         let mut value = T::default();
         let change = |entry: &Entry| -> Result<Change> {
             value = entry.merged()?.unwrap_or_default();
@@ -187,7 +224,7 @@ impl Client {
             let is_unchanged = matches!(entry.siblings(), [only] if only.value.as_bytes() == bytes);
             Ok(if is_unchanged { Change::Keep } else { Change::Put(bytes.into()) })
         };
-        self.try_update(key, change).await?;
+        self.try_update(change).await?;
         Ok(value)
     }
 }

@@ -335,7 +335,7 @@ impl Acceptor {
         let bytes = |max: usize| u32::try_from(max).expect("a frame is far below 4 GiB");
         let (features, request_bytes, in_flight) = match handshake.kind {
             ConnectionKind::Client => {
-                (handshake.features.intersection(Features::PROGRESS), MAX_REQUEST_FRAME_BYTES, MAX_CLIENT_REQUESTS)
+                (handshake.features.intersection(Features::CLIENT), MAX_REQUEST_FRAME_BYTES, MAX_CLIENT_REQUESTS)
             }
             ConnectionKind::Peer | ConnectionKind::Membership | ConnectionKind::Gossip => (
                 handshake.features.intersection(self.node.identity.features()),
@@ -452,7 +452,7 @@ mod tests {
         let welcome = reply.unwrap();
         assert_eq!((welcome.core, welcome.cores, welcome.version), (CoreId(1), 2, 1));
         assert_eq!((welcome.cluster, welcome.node.as_str()), (testing::CLUSTER, "node-a"));
-        assert_eq!(welcome.features, Features::PROGRESS, "only features that both sides support");
+        assert_eq!(welcome.features, Features::CLIENT, "only features that both sides support");
         let accepted = acceptor.accepted.recv_async().await.unwrap();
         assert_eq!(&accepted.leftover[..], b"frames");
         assert_eq!(accepted.peer, socket.local_addr().unwrap());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use sloop_replication::causality::ContextKey;
 use sloop_replication::codec::auth::Secret;
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::merkle::MerkleSnapshot;
 use sloop_replication::ring::View;
 use sloop_replication::shard::ShardConfig;
@@ -114,7 +115,8 @@ pub(super) fn fixed_snapshot(view: Arc<View>) -> watch::Receiver<ClusterSnapshot
 
 fn spawn_worker(core: u16, connections: flume::Sender<Accepted>) -> flume::Sender<ControlMessage> {
     let (sender, mailbox) = flume::bounded(MAILBOX_CAPACITY);
-    let view = View::standalone("node-a", ShardMap { salt: 0, ..CORES }, PARTITIONS);
+    let mut view = View::standalone("node-a", ShardMap { salt: 0, ..CORES }, PARTITIONS);
+    view.version = ClusterVersion::LATEST;
     let actor = ActorId::new(NodeId::from_name("node-a"), u64::from(core) + 1);
     let mut store = InMemoryShard::new(ShardConfig::new(ContextKey::new(7), CoreId(core), actor, view));
     let now = Now { instant: Instant(0), wall: WallTime(WALL) };

@@ -65,8 +65,8 @@ impl ClusterVersion {
     /// of hints, and the time in promises and forwarded requests.
     pub const SECOND: ClusterVersion = ClusterVersion(2);
 
-    /// Adds the `watch` field of a request group, for Redis `WATCH`, lags in gossip, and the mark on a request that is
-    /// forwarded a second time.
+    /// Adds patches and versions with fields, the `watch` of a request group for Redis `WATCH`, lags in gossip, and the
+    /// mark on a request that is forwarded a second time.
     pub const THIRD: ClusterVersion = ClusterVersion(3);
 
     /// The newest version that this build supports.

@@ -45,7 +45,7 @@ pub fn peer_timeout_ms(now: Instant, deadline: Instant) -> u32 {
 /// key are excluded, because their latency says little about the load.
 #[inline]
 pub fn is_load_sampled(request: &Request) -> bool {
-    matches!(request, Request::Get(_) | Request::Put(_) | Request::Delete(_)) && !request.may_wait()
+    matches!(request, Request::Get(_) | Request::Put(_) | Request::Patch(_) | Request::Delete(_)) && !request.may_wait()
 }
 
 /// A read from the LSM tree after a cache miss.

@@ -66,6 +66,7 @@ impl Backend {
         let shard_config = {
             let actor = ActorId::new(NodeId::from_name(NAME), actor);
             let view = View::standalone(NAME, ShardMap { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
+            let view = View { version: ClusterVersion::LATEST, ..view };
             ShardConfig::new(ContextKey::new(cluster.0), CoreId(0), actor, view)
         };
         Ok(Arc::new(Mutex::new(Backend {
@@ -178,7 +179,7 @@ impl Backend {
     pub(super) fn welcome(&self, name: &str, cores: ShardMap) -> Welcome {
         Welcome {
             version: SUPPORTED_VERSIONS.max,
-            features: Features::PROGRESS,
+            features: Features::CLIENT,
             cluster: self.cluster,
             core: CoreId(0),
             cores: cores.count,

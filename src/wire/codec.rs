@@ -2,7 +2,8 @@
 
 use bytes::{BufMut, Bytes};
 
-use crate::limits::{MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_PARTITIONS};
+use crate::limits::{MAX_CONTEXT_BYTES, MAX_FIELD_NAME_BYTES, MAX_KEY_BYTES, MAX_PARTITIONS};
+use crate::message::Field;
 use crate::ring::Partition;
 use crate::types::{ActorId, Dot, Key, LengthError, OperationId, Value};
 
@@ -152,8 +153,12 @@ impl<'a> Reader<'a> {
 
     /// Reads a UTF-8 string with a u16 length prefix, which must not exceed `max`.
     pub fn text(&mut self, what: &'static str, max: usize) -> Result<String> {
-        let bytes = self.bytes16(what, max)?;
-        Ok(str::from_utf8(bytes).map_err(|_| DecodeError::InvalidUtf8 { what })?.to_owned())
+        self.str(what, max).map(str::to_owned)
+    }
+
+    /// Like [`Reader::text`], without a copy.
+    pub fn str(&mut self, what: &'static str, max: usize) -> Result<&'a str> {
+        str::from_utf8(self.bytes16(what, max)?).map_err(|_| DecodeError::InvalidUtf8 { what })
     }
 
     /// Converts a field that was read into owned bytes. The field is copied unless it is large and makes up at least
@@ -410,6 +415,25 @@ pub fn put_dot(out: &mut impl BufMut, dot: Dot) {
 /// Decodes a dot.
 pub fn get_dot(from: &mut Reader) -> Result<Dot> {
     Ok(Dot { actor: ActorId(from.u64("actor")?), counter: from.u64("counter")? })
+}
+
+/// Encodes the kind and the name of a field, or its absence.
+pub fn put_field(out: &mut impl BufMut, field: Option<&Field>) {
+    out.put_u8(field.map_or(0, |field| 1 + u8::from(field.is_counter)));
+    if let Some(field) = field {
+        put_bytes16(out, field.name.as_bytes());
+    }
+}
+
+/// Returns the number of bytes that [`put_field`] writes.
+pub fn field_bytes(field: Option<&Field>) -> usize {
+    1 + field.map_or(0, |field| 2 + field.name.len())
+}
+
+/// Decodes the result of [`put_field`].
+pub fn get_field(from: &mut Reader) -> Result<Option<Field>> {
+    let Some(is_counter) = from.variant("kind of field", &[None, Some(false), Some(true)])? else { return Ok(None) };
+    Ok(Some(Field { name: from.str("field name", MAX_FIELD_NAME_BYTES)?.into(), is_counter }))
 }
 
 #[cfg(test)]

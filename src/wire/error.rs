@@ -75,6 +75,8 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
         ServerError::VersionLimit(VersionLimit::Siblings { siblings, max }) => (20, siblings as u64, max as u64),
         ServerError::VersionLimit(VersionLimit::Bytes { bytes, max }) => (21, bytes as u64, max as u64),
         ServerError::VersionLimit(VersionLimit::Clock { entries, max }) => (22, entries as u64, max as u64),
+        ServerError::VersionLimit(VersionLimit::Fields { fields, max }) => (23, fields as u64, max as u64),
+        ServerError::VersionLimit(VersionLimit::FieldBytes { bytes, max }) => (24, bytes as u64, max as u64),
         ServerError::OperationReused => (30, 0, 0),
         ServerError::QuorumImpossible { requested, replication_factor } => {
             (31, requested.into(), replication_factor.into())
@@ -86,6 +88,7 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
         ServerError::WrongKeyKind { .. } => (34, 0, 0),
         ServerError::OperationAhead { number, now } => (35, number, now),
         ServerError::LeaseFromFuture { ahead_seconds, remaining_seconds } => (36, ahead_seconds, remaining_seconds),
+        ServerError::NotFinalized { needed, active } => (37, needed.into(), active.into()),
         ServerError::Unauthorized => (40, 0, 0),
         ServerError::UnsupportedVersion { min, max } => (41, min.into(), max.into()),
         ServerError::Forbidden { .. } => (42, 0, 0),
@@ -132,6 +135,8 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         20 => VersionLimit::Siblings { siblings: size(first), max: size(second) }.into(),
         21 => VersionLimit::Bytes { bytes: size(first), max: size(second) }.into(),
         22 => VersionLimit::Clock { entries: size(first), max: size(second) }.into(),
+        23 => VersionLimit::Fields { fields: size(first), max: size(second) }.into(),
+        24 => VersionLimit::FieldBytes { bytes: size(first), max: size(second) }.into(),
         30 => ServerError::OperationReused,
         31 => ServerError::QuorumImpossible {
             requested: checked_narrow(first)?,
@@ -146,6 +151,7 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         34 => ServerError::WrongKeyKind { reason: text },
         35 => ServerError::OperationAhead { number: first, now: second },
         36 => ServerError::LeaseFromFuture { ahead_seconds: first, remaining_seconds: second },
+        37 => ServerError::NotFinalized { needed: checked_narrow(first)?, active: checked_narrow(second)? },
         40 => ServerError::Unauthorized,
         41 => ServerError::UnsupportedVersion { min: checked_narrow(first)?, max: checked_narrow(second)? },
         42 => ServerError::Forbidden { reason: text },

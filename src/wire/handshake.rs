@@ -70,6 +70,12 @@ impl Features {
     /// Progress reports for a client's requests that are slow to arrive (see [`transfer`](crate::transfer)).
     pub const PROGRESS: Features = Features(2);
 
+    /// Patches, and fields in the replies to reads.
+    pub const FIELDS: Features = Features(4);
+
+    /// All features of a client's connection.
+    pub const CLIENT: Features = Features(Features::PROGRESS.0 | Features::FIELDS.0);
+
     /// Returns the features that both sides have.
     #[must_use]
     pub fn intersection(self, other: Features) -> Features {

@@ -27,6 +27,15 @@ pub const MAX_SIBLINGS: usize = 100;
 /// and some siblings.
 pub const MAX_VERSION_SET_BYTES: usize = 16 * 1024 * 1024;
 
+/// Maximum number of fields in a patch, and in a key after a patch has added one. Each patch replicates them all.
+pub const MAX_FIELDS: usize = 1_000;
+
+/// Maximum total size of the names and values of those fields, in bytes. A count takes 8 bytes.
+pub const MAX_FIELDS_BYTES: usize = 1024 * 1024;
+
+/// Maximum length of a field name in bytes of UTF-8. It fits an email address or a file name.
+pub const MAX_FIELD_NAME_BYTES: usize = 255;
+
 /// The limit that replaces [`MAX_SIBLINGS`] in a restore. Each replica may have accepted that many before they merged.
 pub const MAX_RESTORED_SIBLINGS: usize = MAX_REPLICATION_FACTOR as usize * MAX_SIBLINGS;
 
@@ -40,7 +49,7 @@ pub const MAX_CLOCK_ENTRIES: usize = 4_096;
 /// Maximum size of a causal context in bytes. A node truncates a causal history that would need more.
 pub const MAX_CONTEXT_BYTES: usize = 512 * 1024;
 
-/// Maximum number of GETs and PUTs in one batch. For bulk loads, a client pipelines many batches.
+/// Maximum number of GETs, PUTs and patches in one batch. For bulk loads, a client pipelines many batches.
 pub const MAX_BATCH_KEYS: usize = 1_024;
 
 /// Maximum number of requests in a group, and in all groups of one Redis command. They take about 20 MB of memory.

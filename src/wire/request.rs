@@ -7,7 +7,7 @@
 //! 0x03  delete    key, options, if 32: age_ms u32, mode, operation
 //! 0x04  siblings  key
 //! 0x05  keys      partition u16, prefix length u16, prefix, after length u16 (0 none), after, limit u16, options
-//! 0x06  batch     count u32, repeated: kind u8 (0x01 or 0x02), body
+//! 0x06  batch     count u32, repeated: kind u8 (0x01, 0x02 or 0x0e), body
 //! 0x07  ping
 //! 0x08  info
 //! 0x09  ring      number u64, hash u64 (the layout that the client has, zeros for none)
@@ -15,6 +15,7 @@
 //! 0x0b  edit      key, options, flags u8 (1 return the previous value), operation, change
 //! 0x0d  group     key, options, if 32: watch, operation, count u32, repeated: kind u8 (0x01, 0x02 or 0x0b), body;
 //!                 between nodes only
+//! 0x0e  patch     key, options, if 32: age_ms u32, flags u8 (1 restore), operation, count u32, repeated: field
 //!
 //! key       = length u16, bytes
 //! options   = quorum u8, flags u8 (1 strict, 2 retry, 4 staleness, 8 time to live, 16 expiry, 32 see above,
@@ -25,11 +26,15 @@
 //! change    = 0 u8 (touch), condition u8 | 1 u8 (add), amount i64
 //!           | 2 u8 (set), condition u8, flags u8 (1 keep the expiry), value | 3 u8 (delete)
 //!           | 4 u8 (program), effect u8, tenant u64, length u32, code; between nodes only
+//! field     = name length u16, name, then 0 u8 (set), value | 1 u8 (remove) | 2 u8 (add), amount i64
+//!           | 3 u8 (set the count), count i64
 //! watch     = 0 u8 (start) | 1 u8 (check), revision u64
 //! context   = length u32, bytes
 //! operation = length u16 (0 none), bytes
 //! value     = length u32, bytes
 //! ```
+
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -37,10 +42,12 @@ use super::codec::{
     Reader, Result, flag, put_bytes16, put_bytes32, put_key, put_key_or_none, put_list, put_operation, unknown_tag,
 };
 use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_REQUEST_FRAME_BYTES, put_frame};
-use crate::limits::{MAX_BATCH_KEYS, MAX_GROUP_REQUESTS, MAX_KEY_BYTES, MAX_PAGE_KEYS};
+use crate::limits::{
+    MAX_BATCH_KEYS, MAX_FIELD_NAME_BYTES, MAX_FIELDS, MAX_GROUP_REQUESTS, MAX_KEY_BYTES, MAX_PAGE_KEYS,
+};
 use crate::message::{
-    Change, ClientRequest, Delete, Edit, Expiry, Get, Group, ListKeys, Program, ProgramEffect, Put, Request,
-    RequestOptions, SendTime, SetCondition, TouchCondition, Watch, WriteMode,
+    Change, ClientRequest, Delete, Edit, Expiry, FieldChange, Get, Group, ListKeys, Patch, Program, ProgramEffect, Put,
+    Request, RequestOptions, SendTime, SetCondition, TouchCondition, Watch, WriteMode,
 };
 use crate::ring::Partition;
 use crate::ring_map::{get_layout_id, put_layout_id};
@@ -58,6 +65,7 @@ const RING: u8 = 0x09;
 const RING_WITH_REGIONS: u8 = 0x0a;
 const EDIT: u8 = 0x0b;
 const GROUP: u8 = 0x0d;
+const PATCH: u8 = 0x0e;
 
 const STRICT: u8 = 1;
 const RETRY: u8 = 2;
@@ -65,7 +73,7 @@ const STALENESS: u8 = 4;
 const TTL: u8 = 8;
 const EXPIRY: u8 = 16;
 const AFTER: u8 = 32;
-/// Only puts and deletes have this flag, only gets have [`AFTER`], and only groups have [`WATCH`].
+/// Only puts, deletes and patches have this flag, only gets have [`AFTER`], and only groups have [`WATCH`].
 const AGE: u8 = 32;
 const WATCH: u8 = 32;
 const SEND_TIME: u8 = 64;
@@ -78,7 +86,7 @@ const OPTIONS_BYTES: usize = 6;
 /// Size of the optional [`SendTime`] of a request, in bytes.
 pub const SEND_TIME_BYTES: usize = 4 + 2;
 
-/// Size of the optional [`RequestOptions::age_ms`] of a put or delete, in bytes.
+/// Size of the optional [`RequestOptions::age_ms`] of a put, delete or patch, in bytes.
 pub const AGE_BYTES: usize = 4;
 
 /// Maximum total size of the requests in a batch, as measured by [`request_bytes`].
@@ -158,6 +166,11 @@ pub fn request_bytes(request: &Request) -> usize {
         Request::Get(get) => key + options + get.after.as_ref().map_or(0, |after| 4 + after.len()),
         Request::Put(put) => key + options + age + write_bytes(&put.mode) + 4 + put.value.len(),
         Request::Delete(delete) => key + options + age + write_bytes(&delete.mode),
+        Request::Patch(patch) => {
+            let framing =
+                patch.changes.iter().map(|(_, change)| if let FieldChange::Set(_) = change { 3 + 4 } else { 3 });
+            key + options + age + write_bytes(&WriteMode::Blind) + 4 + framing.sum::<usize>() + patch.bytes()
+        }
         Request::Edit(edit) => {
             let change = match &edit.change {
                 Change::Touch(_) => 1,
@@ -206,6 +219,14 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             put_write_options(out, delete.options);
             put_write_mode(out, &delete.mode);
             put_operation(out, delete.operation.as_ref());
+        }
+        Request::Patch(patch) => {
+            out.put_u8(PATCH);
+            put_key(out, &patch.key);
+            put_write_options(out, patch.options);
+            out.put_u8(patch.is_restore.into());
+            put_operation(out, patch.operation.as_ref());
+            put_list(out, patch.changes.iter(), put_field_change);
         }
         Request::Edit(edit) => {
             out.put_u8(EDIT);
@@ -263,7 +284,7 @@ pub fn decode_request(mut frame: Frame<'_>) -> Result<ClientRequest> {
 
 fn get_batched(from: &mut Reader) -> Result<Request> {
     match from.u8("kind in a batch")? {
-        kind @ (GET | PUT) => get_request(from, kind),
+        kind @ (GET | PUT | PATCH) => get_request(from, kind),
         tag => Err(unknown_tag("kind in a batch", tag)),
     }
 }
@@ -296,6 +317,13 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
             options: get_write_options(from)?,
             mode: get_write_mode(from)?,
             operation: from.operation()?,
+        }),
+        PATCH => Request::Patch(Patch {
+            key: from.key()?,
+            options: get_write_options(from)?,
+            is_restore: from.flag("patch flags")?,
+            operation: from.operation()?,
+            changes: from.list("fields of a patch", MAX_FIELDS, 3, get_field_change)?,
         }),
         EDIT => Request::Edit(Edit {
             key: from.key()?,
@@ -443,6 +471,37 @@ fn get_write_mode(from: &mut Reader) -> Result<WriteMode> {
         7 => Ok(WriteMode::RestoredSibling),
         tag => Err(unknown_tag("write mode", tag)),
     }
+}
+
+fn put_field_change(out: &mut BytesMut, (name, change): &(Arc<str>, FieldChange)) {
+    put_bytes16(out, name.as_bytes());
+    match change {
+        FieldChange::Set(value) => {
+            out.put_u8(0);
+            put_bytes32(out, value.as_bytes());
+        }
+        FieldChange::Remove => out.put_u8(1),
+        FieldChange::Add(amount) => {
+            out.put_u8(2);
+            out.put_i64_le(*amount);
+        }
+        FieldChange::SetCount(count) => {
+            out.put_u8(3);
+            out.put_i64_le(*count);
+        }
+    }
+}
+
+fn get_field_change(from: &mut Reader) -> Result<(Arc<str>, FieldChange)> {
+    let name = from.str("field name", MAX_FIELD_NAME_BYTES)?.into();
+    let change = match from.u8("field change")? {
+        0 => FieldChange::Set(from.value()?),
+        1 => FieldChange::Remove,
+        2 => FieldChange::Add(from.u64("amount")?.cast_signed()),
+        3 => FieldChange::SetCount(from.u64("count")?.cast_signed()),
+        tag => return Err(unknown_tag("field change", tag)),
+    };
+    Ok((name, change))
 }
 
 fn put_watch(out: &mut BytesMut, watch: Watch) {

@@ -2,12 +2,12 @@
 //!
 //! ```text
 //! kind  body
-//! 0x81  read      quorum, context, count u32, repeated: dot, written_at u64, expires_at u64, value;
+//! 0x81  read      quorum, context, count u32, repeated: dot, written_at u64, expires_at u64, if 32: field, value;
 //!                 if 16: count u32, repeated: name length u16, name of a replica that responded
 //! 0x82  write     quorum, flags u8 (1 deduplicated), dot, written_at u64, expires_at u64, context, count u32,
 //!                 superseded dots
 //! 0x84  versions  context, count u32, repeated: dot, node length u16, node, written_at u64, expires_at u64, operation,
-//!                                               flags u8 (1 a value), [value]
+//!                                               flags u8 (1 a value, 2 a field), [field], [value]
 //! 0x85  page      quorum, next length u16 (0 none), next, count u32, keys
 //! 0x86  batch     count u32, repeated: kind u8 (0x81, 0x82 or 0xff), body
 //! 0x87  pong
@@ -21,8 +21,9 @@
 //! 0xff  error     see `error`
 //!
 //! quorum  = n u8, required u8, replicas u8, fallbacks u8, flags u8 (1 hedged, 2 degraded, 4 behind context,
-//!           8 saturated, 16 names: a read only), staleness_ms u32 (0xffffffff: no bound is known)
+//!           8 saturated, for a read also 16 names and 32 fields), staleness_ms u32 (0xffffffff: no bound is known)
 //!           A write or an edit has the number of its zones in place of staleness_ms (0xffffffff: one zone).
+//! field   = 0 u8 (none) | 1 u8 (a value) or 2 u8 (a counter), name length u16, name
 //! dot     = actor u64, counter u64
 //! context = length u32, bytes
 //! ```
@@ -34,11 +35,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codec::{
     Reader, Result, UNKNOWN_STALENESS, UNLIMITED, flag, put_bytes32, put_key, put_key_or_none, put_list, put_operation,
-    put_option, put_text, put_u64s, unknown_tag,
+    put_text, put_u64s, unknown_tag,
 };
 use super::error::{MAX_ERROR_BYTES, get_error, put_error};
 use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, frame_len, put_frame};
-use crate::codec::{DOT_BYTES, get_dot, put_dot};
+use crate::codec::{DOT_BYTES, field_bytes, get_dot, get_field, put_dot, put_field};
 use crate::limits::{MAX_BATCH_KEYS, MAX_CONTEXT_BYTES, MAX_GROUP_REQUESTS, MAX_NODE_NAME_BYTES, MAX_PAGE_KEYS};
 use crate::message::{
     ClientResponse, EditResult, NodeInfo, Outcome, Page, QuorumReport, ReadResult, Reply, ServerError, Sibling,
@@ -66,6 +67,9 @@ const DEGRADED: u8 = 2;
 const BEHIND_CONTEXT: u8 = 4;
 const SATURATED: u8 = 8;
 const NAMES: u8 = 16;
+const FIELDS: u8 = 32;
+const HAS_VALUE: u8 = 1;
+const HAS_FIELD: u8 = 2;
 const APPLIED: u8 = 1;
 const DEDUPLICATED: u8 = 2;
 const HAS_PREVIOUS: u8 = 4;
@@ -125,7 +129,11 @@ pub fn limit_size(outcome: &Outcome, available: usize) -> (Cow<'_, Outcome>, usi
 pub fn outcome_bytes(outcome: &Outcome) -> usize {
     match outcome {
         Ok(Reply::Read(read)) => {
-            let siblings = read.siblings.iter().map(|sibling| MIN_SIBLING_BYTES + sibling.value.len());
+            let has_fields = read.has_fields();
+            let siblings = read.siblings.iter().map(|sibling| {
+                let field = if has_fields { field_bytes(sibling.field.as_ref()) } else { 0 };
+                MIN_SIBLING_BYTES + field + sibling.value.len()
+            });
             let names: usize = read.replica_names.iter().map(|name| 2 + name.len()).sum();
             let names_bytes = if read.replica_names.is_empty() { 0 } else { 4 + names };
             QUORUM_BYTES + 4 + read.context.len() + 4 + siblings.sum::<usize>() + names_bytes
@@ -154,7 +162,8 @@ pub fn outcome_bytes(outcome: &Outcome) -> usize {
 fn version_bytes(version: &VersionInfo) -> usize {
     let node = version.node.floor_char_boundary(MAX_NODE_NAME_BYTES);
     let operation = version.operation.as_ref().map_or(0, |id| id.as_bytes().len());
-    MIN_VERSION_BYTES + node + operation + version.value.as_ref().map_or(0, |value| 4 + value.len())
+    let field = version.field.as_ref().map_or(0, |field| field_bytes(Some(field)));
+    MIN_VERSION_BYTES + node + field + operation + version.value.as_ref().map_or(0, |value| 4 + value.len())
 }
 
 /// Encodes the kind and the body of an outcome.
@@ -216,11 +225,15 @@ fn get_grouped(from: &mut Reader) -> Result<Outcome> {
 
 fn put_read(out: &mut BytesMut, read: &ReadResult) {
     out.put_u8(READ);
-    put_quorum(out, read.quorum, flag(!read.replica_names.is_empty(), NAMES));
+    let has_fields = read.has_fields();
+    put_quorum(out, read.quorum, flag(!read.replica_names.is_empty(), NAMES) | flag(has_fields, FIELDS));
     put_bytes32(out, &read.context);
     put_list(out, read.siblings.iter(), |out, sibling| {
         put_dot(out, sibling.dot);
         put_times(out, sibling.written_at, sibling.expires_at);
+        if has_fields {
+            put_field(out, sibling.field.as_ref());
+        }
         put_bytes32(out, sibling.value.as_bytes());
     });
     if !read.replica_names.is_empty() {
@@ -229,16 +242,17 @@ fn put_read(out: &mut BytesMut, read: &ReadResult) {
 }
 
 fn get_read(from: &mut Reader) -> Result<ReadResult> {
-    let (quorum, flags) = get_quorum(from, NAMES)?;
+    let (quorum, flags) = get_quorum(from, NAMES | FIELDS)?;
     Ok(ReadResult {
         quorum,
         context: from.context()?,
         siblings: from.list("siblings", UNLIMITED, MIN_SIBLING_BYTES, |from| {
             let dot = get_dot(from)?;
             let (written_at, expires_at) = get_times(from)?;
-            Ok(Sibling { dot, written_at, expires_at, value: from.value()? })
+            let field = if flags & FIELDS == 0 { None } else { get_field(from)? };
+            Ok(Sibling { dot, field, written_at, expires_at, value: from.value()? })
         })?,
-        replica_names: match flags {
+        replica_names: match flags & NAMES {
             0 => vec![],
             _ => {
                 from.list("replica names", u8::MAX.into(), 2, |from| from.text("replica name", MAX_NODE_NAME_BYTES))?
@@ -327,7 +341,13 @@ fn put_versions(out: &mut BytesMut, list: &VersionList) {
         put_text(out, &version.node, MAX_NODE_NAME_BYTES);
         put_times(out, version.written_at, version.expires_at);
         put_operation(out, version.operation.as_ref());
-        put_option(out, version.value.as_ref(), |out, value| put_bytes32(out, value.as_bytes()));
+        out.put_u8(flag(version.value.is_some(), HAS_VALUE) | flag(version.field.is_some(), HAS_FIELD));
+        if version.field.is_some() {
+            put_field(out, version.field.as_ref());
+        }
+        if let Some(value) = &version.value {
+            put_bytes32(out, value.as_bytes());
+        }
     });
 }
 
@@ -338,8 +358,10 @@ fn get_versions(from: &mut Reader) -> Result<VersionList> {
         let node = from.text("node", MAX_NODE_NAME_BYTES)?;
         let (written_at, expires_at) = get_times(from)?;
         let operation = from.operation()?;
-        let value = from.option("version flags", Reader::value)?;
-        Ok(VersionInfo { dot, node, written_at, expires_at, operation, value })
+        let flags = from.flags("version flags", HAS_VALUE | HAS_FIELD)?;
+        let field = if flags & HAS_FIELD == 0 { None } else { get_field(from)? };
+        let value = if flags & HAS_VALUE == 0 { None } else { Some(from.value()?) };
+        Ok(VersionInfo { dot, node, written_at, expires_at, operation, field, value })
     })?;
     Ok(VersionList { versions, context })
 }

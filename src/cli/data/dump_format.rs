@@ -4,7 +4,8 @@
 //! {"sloop":"dump","format":1}                                            header
 //! {"key":"cart:17","siblings":[{"value":"apples","expiresAtMillis":7}]}  one line per key, in any order
 //! {"keyBase64":"/w==","siblings":[{"valueBase64":"AAEC"}]}               binary data is in base64
-//! {"keys":2}                                                             trailer, which detects truncation
+//! {"key":"d","siblings":[{"field":"on","value":"y"},{"counter":"n","value":"3"}]}
+//! {"keys":3}                                                             trailer, which detects truncation
 //! ```
 //! Siblings are sorted and have no dots or write timestamps, so that the same data produces identical lines on every
 //! cluster. The header and the trailer may have a [`Manifest`].
@@ -12,7 +13,8 @@
 use base64::Engine as _;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use sloop_client::{Entry, Key, Sibling, Value};
+use sloop_client::{Entry, Field, Key, Sibling, Value};
+use sloop_control::http::fields::FieldName;
 use sloop_wire::types::WallTime;
 
 use super::manifest::Manifest;
@@ -28,11 +30,19 @@ pub(super) enum Line {
     Trailer { keys: u64, manifest: Manifest },
 }
 
-/// A value and its expiry time.
+/// A value and its expiry time. That of a counter is its count in decimal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SavedValue {
+    pub(super) field: Option<Field>,
     pub(super) value: Value,
     pub(super) expires_at: Option<WallTime>,
+}
+
+impl SavedValue {
+    /// Returns the size of the value and its field's name, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.value.len() + self.field.as_ref().map_or(0, |field| field.name.len())
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -72,6 +82,10 @@ struct KeyJson {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct SiblingJson {
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    field: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    counter: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     value: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
@@ -92,17 +106,23 @@ pub(super) fn entry(key: &Key, values: &[SavedValue]) -> String {
     encode(&KeyJson { key, key_base64, siblings: values.iter().map(sibling).collect() })
 }
 
-/// Returns the live values of a key, sorted.
+/// Returns the live values of a key, sorted. A field has only its latest value, since a dump has no timestamps.
 pub(super) fn values(entry: &Entry) -> Vec<SavedValue> {
-    let value = |sibling: &Sibling| SavedValue { value: sibling.value.clone(), expires_at: sibling.expires_at };
-    let mut values: Vec<SavedValue> = entry.siblings().iter().map(value).collect();
+    let value = |sibling: &Sibling| SavedValue {
+        field: sibling.field.clone(),
+        value: sibling.value.clone(),
+        expires_at: sibling.expires_at,
+    };
+    let mut values: Vec<SavedValue> =
+        entry.reply().opaque_values().chain(entry.reply().latest_fields().into_values()).map(value).collect();
     values.sort();
     values
 }
 
 fn sibling(saved: &SavedValue) -> SiblingJson {
     let (value, value_base64) = encode_text_or_base64(saved.value.as_bytes());
-    SiblingJson { value, value_base64, expires_at_millis: saved.expires_at.map(|time| time.0) }
+    let FieldName { field, counter } = FieldName::of(saved.field.as_ref());
+    SiblingJson { field, counter, value, value_base64, expires_at_millis: saved.expires_at.map(|time| time.0) }
 }
 
 fn encode(line: &impl Serialize) -> String {
@@ -133,7 +153,12 @@ pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
     let value = |sibling: SiblingJson| {
         let value = Value::new(decode_text_or_base64("a value", sibling.value, sibling.value_base64)?);
         let expires_at = sibling.expires_at_millis.map(WallTime);
-        Ok(SavedValue { value: value.map_err(|error| error.to_string())?, expires_at })
+        let field = match (sibling.field, sibling.counter) {
+            (Some(_), Some(_)) => return Err("a value belongs to either a field or a counter".to_owned()),
+            (None, Some(name)) => Some(Field { name: name.into(), is_counter: true }),
+            (name, None) => name.map(|name| Field { name: name.into(), is_counter: false }),
+        };
+        Ok(SavedValue { field, value: value.map_err(|error| error.to_string())?, expires_at })
     };
     Ok(Line::Key(key, siblings.into_iter().map(value).collect::<Result<_, String>>()?))
 }

@@ -109,7 +109,7 @@ impl Entries {
                 Err(ReadError { key, error }) => retries.wait(error).await.map_err(|error| ReadError { key, error })?,
             }
         };
-        let bytes: usize = entries.iter().flat_map(|(_, values)| values).map(|saved| saved.value.len()).sum();
+        let bytes: usize = entries.iter().flat_map(|(_, values)| values).map(SavedValue::bytes).sum();
         // Batches grow gradually but shrink immediately, so that large values fit in memory.
         self.batch_size =
             (batch.len() * TARGET_BATCH_BYTES / bytes.max(1)).clamp(1, MAX_BATCH_KEYS.min(2 * self.batch_size));
@@ -166,7 +166,8 @@ impl Entries {
         // The key was listed, so if no copy has it, a replica that has not responded does.
         let is_missed = copies.len() < needed || newest.is_none();
         let is_disputed = copies.windows(2).any(|pair| pair[0].versions != pair[1].versions);
-        let saved = newest.and_then(|one| Some(SavedValue { value: one.value.clone()?, expires_at: one.expires_at }));
+        let saved = newest
+            .and_then(|one| Some(SavedValue { field: None, value: one.value.clone()?, expires_at: one.expires_at }));
         let saved = saved.filter(|saved| saved.expires_at.is_none_or(|expires_at| now < expires_at));
         // Even equal copies do not prove that a key is gone, because repair also spreads what was never chosen.
         if is_missed || ((is_disputed || saved.is_none()) && 2 * copies.len() > replicas.len()) {

@@ -18,6 +18,7 @@ use sloop_wire::message::{Expiry, ServerError, write_digest};
 use tokio::task::JoinSet;
 
 use super::dump_format::{self, Line, SavedValue};
+use super::load_fields::replace_with_fields;
 use super::manifest::Manifest;
 use super::retry::with_retries;
 use super::run::{CommandResult, input, key_error, run};
@@ -186,7 +187,7 @@ impl Loader {
         {
             self.finish_one().await?;
         }
-        self.in_flight.insert(key.clone(), values.iter().map(|saved| saved.value.len()).sum());
+        self.in_flight.insert(key.clone(), values.iter().map(SavedValue::bytes).sum());
         let client = self.client.clone();
         let keep = self.keep;
         self.writes.spawn(async move {
@@ -253,11 +254,24 @@ async fn load_key(
     let context = WriteMode::from(&entry);
     let mut is_replaced = false;
     let mut expired = 0;
+    if values.iter().any(|saved| saved.field.is_some()) {
+        if values[0].expires_at.is_some() {
+            let now_ms = with_retries(|| client.info()).await?.time_ms;
+            expired +=
+                values.extract_if(.., |saved| saved.expires_at.is_some_and(|time| time.0 <= now_ms)).count() as u64;
+        }
+        if current == values {
+            return Ok(KeyOutcome { is_written: false, expired });
+        }
+        expired += replace_with_fields(client, &entry, &values).await?;
+        values.retain(|saved| saved.field.is_none());
+        is_replaced = true;
+    }
     for (i, saved) in values.iter().enumerate() {
         if !is_replaced && current == values[i..] {
             return Ok(KeyOutcome { is_written: false, expired });
         }
-        let SavedValue { value, expires_at } = saved.clone();
+        let SavedValue { value, expires_at, .. } = saved.clone();
         let digest = write_digest(Some(&value), &context, expires_at.map(Expiry::At));
         let mode = if is_replaced { WriteMode::Sibling } else { context.clone() };
         let put = |mode: &WriteMode| {
@@ -379,7 +393,7 @@ mod tests {
         let node = sloop_testkit::TestNode::start().await.unwrap();
         let client = Client::connect(node.addr()).await.unwrap();
         let key = Key::new("k").unwrap();
-        let saved = |value, expires_at| SavedValue { value: Value::new(value).unwrap(), expires_at };
+        let saved = |value, expires_at| SavedValue { field: None, value: Value::new(value).unwrap(), expires_at };
         let expired = saved("a", Some(WallTime(7)));
         let permanent = saved("b", None);
         client.put(&key, "old").await.unwrap();

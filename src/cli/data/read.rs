@@ -7,6 +7,7 @@ use argh::FromArgs;
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
 use sloop_client::{Client, Entry, QuorumReport, ReplicaState, Sibling, VersionInfo};
+use sloop_control::http::fields::{FieldName, FieldsJson};
 use sloop_runtime::clock::Clock;
 use sloop_wire::message::context_revision;
 use sloop_wire::quorum::parse_quorum;
@@ -22,7 +23,7 @@ use crate::terminal::escape;
 /// Maximum length of a value preview in `sloop siblings`.
 const PREVIEW_BYTES: usize = 60;
 
-/// Print the value of a key, or the latest value if it has siblings.
+/// Print the value of a key, or the latest value if it has siblings. Fields and counters are printed as NAME=VALUE.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "get", help_triggers("-h", "--help"))]
 pub(crate) struct Get {
@@ -59,7 +60,7 @@ impl Get {
     pub(crate) fn run(self, node: ClientArgs) -> Result<CommandOutput, CliError> {
         let raw = !self.json;
         let mut output = run(node, |client| self.execute(client))?;
-        if raw && io::stdout().is_terminal() {
+        if raw && io::stdout().is_terminal() && !output.0.ends_with(b"\n") {
             // On a terminal, the prompt should start on a new line. Files and pipes get the exact value.
             output.line("");
         }
@@ -101,13 +102,20 @@ impl Get {
             result.output.line(&entry_json(entry).to_string());
         } else if let Some(latest) = entry.latest() {
             result.output.bytes(latest.value.as_bytes());
+        } else {
+            for (field, sibling) in entry.reply().latest_fields() {
+                result.output.line(&format!("{}={}", escape(field.name.as_bytes()), escape(sibling.value.as_bytes())));
+            }
+        }
+        if !self.json && entry.latest().is_some() && entry.reply().has_fields() {
+            result.notes.push(format!("{} also has fields, which --json shows", entry.key()));
         }
         if self.verbose {
             result.notes.push(describe_quorum(entry));
         }
-        match entry.siblings().len() {
-            0 => result.error = Some(CliError::negative(format!("not found: {}", entry.key()))),
-            1 => {}
+        match entry.reply().opaque_values().count() {
+            0 if entry.is_absent() => result.error = Some(CliError::negative(format!("not found: {}", entry.key()))),
+            0 | 1 => {}
             _ if self.json => {}
             n => result.notes.push(format!(
                 "{} has {n} values from concurrent writes, and this is the latest. `sloop siblings` shows them all, \
@@ -135,12 +143,13 @@ fn describe_quorum(entry: &Entry) -> String {
 
 fn entry_json(entry: &Entry) -> Json {
     let sibling = |sibling: &Sibling| {
-        json!({
+        let json = json!({
             "valueBase64": BASE64.encode(sibling.value.as_bytes()),
             "lwwMillis": sibling.written_at.0,
             "expiresAtMillis": sibling.expires_at.map(|expires_at| expires_at.0),
             "dot": sibling.dot.to_string(),
-        })
+        });
+        merge_json(json, json!(FieldName::of(sibling.field.as_ref())))
     };
     let fields = json!({
         "found": !entry.is_absent(),
@@ -149,6 +158,7 @@ fn entry_json(entry: &Entry) -> Json {
         "context": BASE64.encode(entry.context()),
         "level": quorum_fields(entry.quorum_report()),
     });
+    let fields = merge_json(fields, FieldsJson::of(entry.reply()).map_or(json!({}), |fields| json!(fields)));
     merge_json(merge_json(fields, key_fields(entry.key())), revision_fields(context_revision(entry.context())))
 }
 
@@ -182,7 +192,11 @@ impl Siblings {
             });
             result.output.line(&merge_json(fields, key_fields(&key)).to_string());
         } else {
-            for version in &versions {
+            // The receipt of a patch is a tombstone, but has deleted nothing.
+            let has_fields = versions.iter().any(|version| version.field.is_some());
+            for version in
+                versions.iter().filter(|version| !has_fields || version.field.is_some() || version.value.is_some())
+            {
                 result.output.line(&version_line(version, now));
             }
         }
@@ -221,7 +235,7 @@ fn versions(replicas: &[ReplicaState]) -> Vec<&VersionInfo> {
 }
 
 fn version_json(version: &VersionInfo, now: WallTime) -> Json {
-    json!({
+    let json = json!({
         "tombstone": version.value.is_none(),
         "valueBase64": version.value.as_ref().map(|value| BASE64.encode(value.as_bytes())),
         "lwwMillis": version.written_at.0,
@@ -230,7 +244,8 @@ fn version_json(version: &VersionInfo, now: WallTime) -> Json {
         "node": version.node,
         "dot": version.dot.to_string(),
         "opId": version.operation.as_ref().map(|id| escape(id.as_bytes())),
-    })
+    });
+    merge_json(json, json!(FieldName::of(version.field.as_ref())))
 }
 
 fn version_line(version: &VersionInfo, now: WallTime) -> String {
@@ -247,7 +262,8 @@ fn version_line(version: &VersionInfo, now: WallTime) -> String {
             let bytes = value.as_bytes();
             let preview = escape(&bytes[..bytes.len().min(PREVIEW_BYTES)]);
             let more = if bytes.len() <= PREVIEW_BYTES { "" } else { ".." };
-            format!("{} B\t{preview}{more}{expires}", bytes.len())
+            let name = version.field.as_ref().map(|field| escape(field.name.as_bytes()) + "=").unwrap_or_default();
+            format!("{} B\t{name}{preview}{more}{expires}", bytes.len())
         }
     };
     format!("{}\t{}\t{}\t{value}", format_time(version.written_at), version.node, version.dot)

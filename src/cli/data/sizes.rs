@@ -104,7 +104,7 @@ impl Sizes {
             for (key, values) in &batch {
                 throttle.admit(key, values).await;
                 let key = key.as_bytes();
-                let bytes = key.len() + values.iter().map(|saved| saved.value.len()).sum::<usize>();
+                let bytes = key.len() + values.iter().map(|saved| saved.bytes()).sum::<usize>();
                 breakdown.add(self.group(key, prefix.len()), Size { keys: scale, bytes: scale * bytes as u64 });
             }
         }

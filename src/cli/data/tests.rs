@@ -399,6 +399,7 @@ async fn duplicate_keys_load_in_order() {
 /// Builds an entry from the value and the expiry time of each sibling.
 fn entry(key: &[u8], siblings: &[(&[u8], Option<u64>)]) -> Entry {
     let sibling = |&(value, expires_at): &(&[u8], Option<u64>)| Sibling {
+        field: None,
         dot: Dot { actor: ActorId(1), counter: 1 },
         value: Value::new(value.to_vec()).unwrap(),
         written_at: WallTime(7),
@@ -423,6 +424,7 @@ fn dump_format_is_stable() {
                   \"expiresAtMillis\":1728000000000},{\"value\":\"zwei Äpfel\\n\"}]}";
     assert_eq!(dump_format::entry(entry.key(), &dump_format::values(&entry)), golden);
     let value = |bytes: &'static [u8], expires_at: Option<u64>| dump_format::SavedValue {
+        field: None,
         value: Value::new(bytes).unwrap(),
         expires_at: expires_at.map(WallTime),
     };
@@ -475,4 +477,25 @@ async fn revisions_are_printed_and_compared() {
     assert_eq!(stdout(shell.del(&["=a", "--if-revision", touched.trim()]).await), "");
     assert_eq!(shell.put(&["=a", "ann", "--wait"]).await.unwrap_err().code, 2);
     assert_eq!(shell.get(&["a", "--revision"]).await.unwrap_err().code, 2);
+}
+
+#[tokio::test]
+async fn load_restores_fields_and_exact_counts() {
+    let shell = Shell::start().await;
+    let patch = async |words: &str| {
+        let patch = Patch::from_args(&["patch"], &Vec::from_iter(words.split(' '))).unwrap();
+        patch.execute(shell.client.clone()).await.unwrap();
+    };
+    patch("k --set a=x=y --add n=5 --ttl 1h").await;
+    patch("k --set n=text --add a=-1").await;
+    assert_eq!(stdout(shell.get(&["k"]).await), "a=x=y\na=-1\nn=text\nn=5\n");
+    shell.put(&["k", "plain", "--context", "none"]).await.unwrap();
+    let dump = shell.dump(&[]).await;
+    patch("k --set b=new --remove a --add n=7").await;
+    for summary in ["1 written", "0 written"] {
+        assert!(shell.load(&[], &dump).await.unwrap().contains(summary));
+        assert_eq!(shell.dump(&[]).await.lines().nth(1), dump.lines().nth(1));
+    }
+    patch("k --add n=1").await;
+    assert_eq!(shell.client.get("k").await.unwrap().counters()["n"], 6);
 }

@@ -25,7 +25,7 @@ impl Throttle {
     /// Waits until the rate allows for this key.
     pub(super) async fn admit(&mut self, key: &Key, values: &[SavedValue]) {
         let Some(rate) = self.rate else { return };
-        let bytes = key.as_bytes().len() + values.iter().map(|saved| saved.value.len()).sum::<usize>();
+        let bytes = key.as_bytes().len() + values.iter().map(SavedValue::bytes).sum::<usize>();
         let lost = self.paid_at.elapsed().saturating_sub(MAX_BURST);
         self.paid_at += lost + Duration::from_secs_f64(bytes as f64 / rate as f64);
         if self.paid_at > Instant::now() {

@@ -131,7 +131,7 @@ fn write_mode(
 }
 
 /// Executes a write and reports what it replaced.
-async fn write(
+pub(super) async fn write(
     key: &Key,
     tombstone: bool,
     write: Operation<WriteResult>,
@@ -148,6 +148,9 @@ async fn write(
     }
     if replaced > 1 {
         result.notes.push(format!("replaced {replaced} values from concurrent writes"));
+    }
+    if written.incomplete {
+        result.notes.push("the write was sent more than once, and may have been applied twice".to_owned());
     }
     if written.quorum.degraded {
         result.notes.push("the write was degraded, so earlier values may remain as siblings".to_owned());

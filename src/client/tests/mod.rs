@@ -3,6 +3,7 @@
 mod batches;
 mod connections;
 mod edits;
+mod fields;
 mod linearizable;
 mod listings;
 mod locks;

@@ -46,7 +46,7 @@ pub(super) enum ApiError {
     #[error("there is no node \"{name}\": `sloop cluster status` lists the nodes")]
     NoSuchNode { name: String },
     #[error("{}", describe_failed_write(&.error.to_string(), .error.may_have_written()))]
-    WriteFailed { error: ServerError, is_linearizable: bool },
+    WriteFailed { error: ServerError, is_repeatable: bool },
     #[error(transparent)]
     CommandRejected(#[from] CommandError),
     #[error("{reason}")]
@@ -82,7 +82,7 @@ impl ApiError {
             | ApiError::CommandRejected(_)
             | ApiError::DoesNotFit { .. } => StatusCode::CONFLICT,
             ApiError::NotReady(_) => StatusCode::SERVICE_UNAVAILABLE,
-            ApiError::WriteFailed { error, is_linearizable: true } if error.may_have_written() => {
+            ApiError::WriteFailed { error, is_repeatable: false } if error.may_have_written() => {
                 StatusCode::GATEWAY_TIMEOUT
             }
             ApiError::Failed(error) | ApiError::WriteFailed { error, .. } => status(error),
@@ -150,6 +150,7 @@ fn status(error: &ServerError) -> StatusCode {
         ServerError::VersionLimit(_)
         | ServerError::OperationReused
         | ServerError::OperationTooOld { .. }
+        | ServerError::NotFinalized { .. }
         | ServerError::LeaseFromFuture { .. }
         | ServerError::EditRejected(_) => StatusCode::CONFLICT,
         ServerError::PreconditionFailed { .. } => StatusCode::PRECONDITION_FAILED,

@@ -119,15 +119,16 @@ pub(super) async fn local_versions(state: &AppState, requester: &Requester, key:
     }
 }
 
-async fn write(state: &AppState, requester: &Requester, headers: &HeaderMap, request: Request) -> Result {
+pub(super) async fn write(state: &AppState, requester: &Requester, headers: &HeaderMap, request: Request) -> Result {
     let tombstone = matches!(request, Request::Delete(_));
+    let tagged = matches!(request, Request::Put(_)).then(|| negotiate(headers));
     match send_write(state, requester, request).await? {
-        Reply::Write(written) => response::write_response(&state.node, tombstone, &written, negotiate(headers)),
+        Reply::Write(written) => response::write_response(&state.node, tombstone, &written, tagged),
         other => unreachable!("unexpected reply to a write: {other:?}"),
     }
 }
 
-/// Runs a put, a delete or an edit.
+/// Runs a put, a patch, a delete or an edit.
 pub(super) async fn send_write(state: &AppState, requester: &Requester, mut request: Request) -> Result<Reply> {
     let is_linearizable = request.key().is_some_and(Key::is_linearizable);
     // HTTP libraries and proxies resend requests unchanged, so any request with an ID may be a retry.
@@ -137,7 +138,8 @@ pub(super) async fn send_write(state: &AppState, requester: &Requester, mut requ
     {
         options.retry = true;
     }
-    state.request(requester, request).await.map_err(|error| ApiError::WriteFailed { error, is_linearizable })
+    let is_repeatable = !is_linearizable && !matches!(&request, Request::Patch(patch) if patch.adds());
+    state.request(requester, request).await.map_err(|error| ApiError::WriteFailed { error, is_repeatable })
 }
 
 /// Picks the representation: raw if `Accept` lists the raw media type and does not rank JSON higher, otherwise JSON.

@@ -9,8 +9,10 @@ mod access;
 mod client_socket;
 mod conditional;
 mod request;
+pub mod fields;
 mod kv;
 mod edit;
+mod patch;
 mod replicas;
 mod admin;
 mod node_stats;
@@ -204,7 +206,7 @@ fn context_header(context: &[u8]) -> Option<HeaderValue> {
 /// Returns all routes with their policies. A key is the whole rest of the path. An empty key is rejected, except that
 /// `/kv/` lists keys.
 fn routes() -> Vec<(&'static str, Policy, MethodRouter<Arc<AppState>>)> {
-    let key = get(kv::get).put(kv::put).delete(kv::delete).post(edit::post);
+    let key = get(kv::get).put(kv::put).patch(patch::patch).delete(kv::delete).post(edit::post);
     let siblings = get(kv::siblings);
     let ring = get(cluster::ring);
     let replicas = get(replicas::replicas);

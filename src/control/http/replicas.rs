@@ -9,6 +9,7 @@ use sloop_wire::message::Request;
 use tokio::task::JoinSet;
 
 use super::access::AuthorizedRequest;
+use super::fields::FieldName;
 use super::node_stats::{FANOUT_TIMEOUT, send_to_member};
 use super::request::VALUE_BYTES;
 use super::response::Base64;
@@ -49,6 +50,8 @@ struct ReplicaStatus<'a> {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct ReplicatedVersion {
+    #[serde(flatten)]
+    field: FieldName,
     /// Unique ID of the version.
     dot: String,
     /// The node that coordinated the write, or its actor ID in hexadecimal if that node has left.

@@ -354,7 +354,7 @@ pub(super) fn put(key: &Key, headers: &HeaderMap, body: Bytes) -> Result<(Value,
         return Err(ApiError::malformed(format!("valueBase64 is missing: the body has the form {PUT_FORM}")));
     };
     let value = Value::new(decode_base64("valueBase64", base64)?).map_err(ServerError::from)?;
-    Ok((value, write_options(key, headers, &json)?))
+    Ok((value, write_options(key, headers, json.context.as_deref(), json.op_id.as_deref())?))
 }
 
 /// Parses the body of a DELETE: empty, or JSON without a value.
@@ -362,14 +362,19 @@ pub(super) fn delete(key: &Key, headers: &HeaderMap, body: &Bytes) -> Result<Wri
     let json = if body.is_empty() { WriteRequest::default() } else { parse_json_object(body, DELETE_FORM)? };
     match json.value_base64 {
         Some(_) => Err(ApiError::malformed("a DELETE cannot have valueBase64")),
-        None => write_options(key, headers, &json),
+        None => write_options(key, headers, json.context.as_deref(), json.op_id.as_deref()),
     }
 }
 
 /// Parses the context and the operation ID, each of which may be in the body or in a header.
-fn write_options(key: &Key, headers: &HeaderMap, json: &WriteRequest<'_>) -> Result<WriteOptions> {
-    let context = body_or_header("context", json.context.as_deref(), headers, &CONTEXT)?;
-    let id = body_or_header("opId", json.op_id.as_deref(), headers, &OPERATION)?;
+pub(super) fn write_options(
+    key: &Key,
+    headers: &HeaderMap,
+    context: Option<&str>,
+    id: Option<&str>,
+) -> Result<WriteOptions> {
+    let context = body_or_header("context", context, headers, &CONTEXT)?;
+    let id = body_or_header("opId", id, headers, &OPERATION)?;
     let operation = match id {
         None => None,
         Some(id) if key.is_linearizable() => Some(id.parse::<OperationNumber>()?.into()),
@@ -380,7 +385,7 @@ fn write_options(key: &Key, headers: &HeaderMap, json: &WriteRequest<'_>) -> Res
 
 /// Parses the headers of a write that has no body.
 pub(super) fn write_headers(key: &Key, headers: &HeaderMap) -> Result<WriteOptions> {
-    write_options(key, headers, &WriteRequest::default())
+    write_options(key, headers, None, None)
 }
 
 fn body_or_header<'a>(
@@ -415,7 +420,7 @@ fn write_mode(headers: &HeaderMap, context: Option<&str>) -> Result<WriteMode> {
 
 /// Deserializes a JSON object. Arrays are rejected first, because serde would accept one as the struct's fields in
 /// order.
-fn parse_json_object<'a, T: Deserialize<'a>>(body: &'a [u8], form: &str) -> Result<T> {
+pub(super) fn parse_json_object<'a, T: Deserialize<'a>>(body: &'a [u8], form: &str) -> Result<T> {
     if body.trim_ascii_start().first() != Some(&b'{') {
         return Err(invalid_body(form, "not a JSON object"));
     }
@@ -441,7 +446,7 @@ fn invalid_body(form: &str, reason: impl fmt::Display) -> ApiError {
     ApiError::malformed(format!("the body is not of the form {form}: {reason}"))
 }
 
-fn decode_base64(field: &str, text: &str) -> Result<Vec<u8>> {
+pub(super) fn decode_base64(field: &str, text: &str) -> Result<Vec<u8>> {
     BASE64.decode(text).map_err(|error| ApiError::malformed(format!("{field} is not base64: {error}")))
 }
 

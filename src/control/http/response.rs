@@ -20,6 +20,7 @@ use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
 use super::budget::{PermitBody, Reservation};
 use super::conditional::{Representation, entity_tag, revision_tag};
+use super::fields::{FieldName, FieldsJson};
 use super::{BASE64, CONTEXT, EXPIRES_AT, JSON, RAW, Result, context_header};
 use crate::node::NodeContext;
 
@@ -80,8 +81,11 @@ impl schemars::JsonSchema for Base64<'_> {
 #[serde(rename_all = "camelCase")]
 pub(super) struct GetResponse<'a> {
     found: bool,
-    /// The value of the sibling with the latest timestamp.
-    value_base64: Base64<'a>,
+    #[serde(flatten)]
+    fields: Option<FieldsJson<'a>>,
+    /// The value of the sibling with the latest timestamp. Omitted if the key has only fields.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<Base64<'a>>,
     /// For each node, the number of its writes that the context covers.
     vector_clock: VectorClock,
     /// Causal context. A write that sends it replaces exactly these siblings.
@@ -89,7 +93,7 @@ pub(super) struct GetResponse<'a> {
     /// Only for a linearizable key: its revision.
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
-    /// All concurrent values.
+    /// All concurrent values, including those of fields.
     siblings: Vec<SiblingJson<'a>>,
     #[serde(with = "QuorumReportJson")]
     level: QuorumReport,
@@ -99,8 +103,11 @@ pub(super) struct GetResponse<'a> {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(super) struct AbsentResponse {
+pub(super) struct AbsentResponse<'a> {
     found: bool,
+    /// Causal context of a GET. A write that sends it replaces nothing that was written since.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    context: Option<Base64<'a>>,
     /// Only for a linearizable key: its revision, which is 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
@@ -110,6 +117,8 @@ pub(super) struct AbsentResponse {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Sibling", rename_all = "camelCase")]
 struct SiblingJson<'a> {
+    #[serde(flatten)]
+    field: FieldName,
     value_base64: Base64<'a>,
     /// When the write was first sent, in milliseconds since the Unix epoch.
     lww_millis: u64,
@@ -143,7 +152,8 @@ pub(super) struct WriteResponse<'a> {
     superseded: Vec<String>,
     /// Whether an earlier attempt with the same operation ID had already performed the write.
     deduplicated: bool,
-    /// Whether the write was sent more than once: `superseded` may be partial, and the value can return as a sibling.
+    /// Whether the write was sent more than once: `superseded` may be partial, the value can return as a sibling, and
+    /// an add can count twice.
     incomplete: bool,
     #[serde(with = "QuorumReportJson")]
     level: QuorumReport,
@@ -183,6 +193,8 @@ pub(super) struct SiblingsResponse<'a> {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct StoredVersion<'a> {
+    #[serde(flatten)]
+    field: FieldName,
     tombstone: bool,
     lww_millis: u64,
     /// Expiry time in milliseconds since the Unix epoch, or null if the value never expires.
@@ -230,17 +242,22 @@ struct QuorumReportJson {
 
 /// Returns the approximate size of the response to a GET, in bytes.
 pub(super) fn get_size(result: &ReadResult, representation: Representation) -> usize {
-    let Some(i) = latest(&result.siblings) else { return 0 };
-    let value = &result.siblings[i].value;
+    let value = latest(result).map(|sibling| &sibling.value);
     match representation {
-        Representation::Json => base64_bytes(result.siblings.iter().map(|sibling| &sibling.value).chain([value])),
-        Representation::Raw => value.len(),
+        // A field appears twice, and JSON may escape a byte with six.
+        Representation::Json if result.has_fields() => {
+            result.siblings.iter().map(|sibling| sibling.bytes() * if sibling.field.is_some() { 8 } else { 3 }).sum()
+        }
+        Representation::Json => base64_bytes(result.siblings.iter().map(|sibling| &sibling.value).chain(value)),
+        Representation::Raw => value.map_or(0, Value::len),
     }
 }
 
 /// Builds the JSON response to a GET, with the latest value and all siblings.
 pub(super) async fn get_json(node: &NodeContext, result: ReadResult, permit: Option<Reservation>) -> Result {
-    let Some(i) = latest(&result.siblings) else { return not_found(&result) };
+    if result.siblings.is_empty() {
+        return not_found(&result);
+    }
     let bytes = get_size(&result, Representation::Json);
     let vector_clock = vector_clock(node, &result.context)?;
     let context = result.context.clone();
@@ -249,7 +266,8 @@ pub(super) async fn get_json(node: &NodeContext, result: ReadResult, permit: Opt
     let encode = move || {
         encode_json(&GetResponse {
             found: true,
-            value_base64: Base64(result.siblings[i].value.as_bytes()),
+            fields: FieldsJson::of(&result),
+            value_base64: latest(&result).map(|sibling| Base64(sibling.value.as_bytes())),
             vector_clock,
             context: Base64(&result.context),
             revision: context_revision(&result.context),
@@ -266,12 +284,15 @@ pub(super) async fn get_json(node: &NodeContext, result: ReadResult, permit: Opt
 
 /// Builds the raw response to a GET, with the latest value only.
 pub(super) fn get_raw(result: &ReadResult, permit: Option<Reservation>) -> Result {
-    let Some(i) = latest(&result.siblings) else { return not_found(result) };
-    let value = &result.siblings[i].value;
+    if result.has_fields() {
+        let reason = "the key has fields, which have no raw form: send Accept: application/json".to_owned();
+        return Err(ServerError::WrongKeyKind { reason }.into());
+    }
+    let Some(Sibling { value, expires_at, .. }) = latest(result) else { return not_found(result) };
     let mut response = typed_response(Body::new(PermitBody::new(value.bytes().clone(), permit)), RAW);
     let headers = response.headers_mut();
     headers.insert(&SIBLINGS, result.siblings.len().into());
-    if let Some(expires_at) = result.siblings[i].expires_at {
+    if let Some(expires_at) = expires_at {
         headers.insert(&EXPIRES_AT, expires_at.0.into());
     }
     headers.extend(entity_tag(&result.context, result.siblings.len(), Representation::Raw).map(|tag| (ETAG, tag)));
@@ -279,12 +300,12 @@ pub(super) fn get_raw(result: &ReadResult, permit: Option<Reservation>) -> Resul
     Ok(response)
 }
 
-/// Builds the response to a PUT or DELETE. The entity tag of a PUT is for the representation that the client accepts.
+/// Builds the response to a PUT, PATCH or DELETE. Only a PUT gets an entity tag, for the representation `tagged`.
 pub(super) fn write_response(
     node: &NodeContext,
     tombstone: bool,
     written: &WriteResult,
-    accepted: Representation,
+    tagged: Option<Representation>,
 ) -> Result {
     let body = WriteResponse {
         ok: true,
@@ -302,8 +323,10 @@ pub(super) fn write_response(
     };
     let mut response = json(&body);
     insert_headers(response.headers_mut(), &written.context, written.quorum);
-    if !tombstone && written.dot != Dot::NONE {
-        response.headers_mut().extend(entity_tag(&written.context, 1, accepted).map(|tag| (ETAG, tag)));
+    if let Some(tagged) = tagged
+        && written.dot != Dot::NONE
+    {
+        response.headers_mut().extend(entity_tag(&written.context, 1, tagged).map(|tag| (ETAG, tag)));
     }
     Ok(response)
 }
@@ -311,7 +334,7 @@ pub(super) fn write_response(
 /// Builds the response to an add or a touch. A touch that finds no value gets a 404, like a GET.
 pub(super) fn edit_response(edited: &EditResult, is_add: bool) -> Response {
     if !edited.applied {
-        return absent(Some(edited.revision));
+        return absent(None, Some(edited.revision));
     }
     let mut response = json(&EditResponse {
         ok: true,
@@ -389,15 +412,15 @@ fn typed_response(body: Body, content_type: &'static str) -> Response {
     response
 }
 
-fn absent(revision: Option<u64>) -> Response {
-    let mut response = json(&AbsentResponse { found: false, revision });
+fn absent(context: Option<Base64>, revision: Option<u64>) -> Response {
+    let mut response = json(&AbsentResponse { found: false, context, revision });
     *response.status_mut() = StatusCode::NOT_FOUND;
     response
 }
 
-/// Builds the 404 response to a GET. Its headers still carry the context and the achieved quorum.
+/// Builds the 404 response to a GET. It still has the context and the achieved quorum.
 fn not_found(result: &ReadResult) -> Result {
-    let mut response = absent(context_revision(&result.context));
+    let mut response = absent(Some(Base64(&result.context)), context_revision(&result.context));
     insert_headers(response.headers_mut(), &result.context, result.quorum);
     Ok(response)
 }
@@ -418,6 +441,7 @@ fn insert_headers(headers: &mut HeaderMap, context: &[u8], quorum: QuorumReport)
 
 fn sibling(sibling: &Sibling) -> SiblingJson<'_> {
     SiblingJson {
+        field: FieldName::of(sibling.field.as_ref()),
         value_base64: Base64(sibling.value.as_bytes()),
         lww_millis: sibling.written_at.0,
         expires_at_millis: sibling.expires_at.map(|expires_at| expires_at.0),
@@ -428,6 +452,7 @@ fn sibling(sibling: &Sibling) -> SiblingJson<'_> {
 fn stored_version(version: &message::VersionInfo, value_bytes: Option<usize>, now: WallTime) -> StoredVersion<'_> {
     let prefix_len = |value: &Value| value.len().min(value_bytes.unwrap_or(usize::MAX));
     StoredVersion {
+        field: FieldName::of(version.field.as_ref()),
         tombstone: version.value.is_none(),
         lww_millis: version.written_at.0,
         expires_at_millis: version.expires_at.map(|expires_at| expires_at.0),
@@ -440,9 +465,9 @@ fn stored_version(version: &message::VersionInfo, value_bytes: Option<usize>, no
     }
 }
 
-/// Returns the index of the most recent sibling. The larger dot breaks ties, so that all nodes agree.
-fn latest(siblings: &[Sibling]) -> Option<usize> {
-    (0..siblings.len()).max_by_key(|&i| (siblings[i].written_at, siblings[i].dot))
+/// Returns the most recent value of a put. The larger dot breaks ties, so that all nodes agree.
+fn latest(result: &ReadResult) -> Option<&Sibling> {
+    result.opaque_values().max_by_key(|sibling| (sibling.written_at, sibling.dot))
 }
 
 fn base64_bytes<'a>(values: impl Iterator<Item = &'a Value>) -> usize {

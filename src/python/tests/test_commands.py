@@ -262,3 +262,16 @@ def test_clients_have_the_same_documented_interface(blocking, asynchronous):
 
     assert interface(blocking) == interface(asynchronous)
     assert list(inspect.signature(sloop.Client().put).parameters)[:3] == ["key", "value", "ttl"]
+
+
+def test_patch_changes_only_what_it_names(client, key):
+    client.patch(key, set={"a": "1", "b": b"\xff"}, add={"n": 2}, ttl=3600)
+    *_, entry = client.pipeline().patch(key, remove=["a"], add={"n": -5}).get(key).execute()
+    assert (entry.fields, entry.counters, entry.value) == ({b"b": b"\xff"}, {b"n": -3}, None)
+    assert {version.field for version in client.siblings(key).versions} == {b"b", b"n", None}
+    for mistake in [{}, {"remove": "a"}, {"set": {"a": 1}}, {"add": {"a": 1.5}}, {"add": {"b": 1}, "remove": ["b"]}]:
+        with pytest.raises(sloop.Error) as error:
+            client.patch(key, **mistake)
+        assert error.value.nothing_written
+    client.patch(key, remove=[*entry.fields, *entry.counters])
+    assert not client.get(key)

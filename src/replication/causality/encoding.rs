@@ -7,9 +7,10 @@
 //!            count varint, replaced operations (operation u64, logical time varint)
 //! version  = dot, flags u8, written_at varint, logical time varint, [expires_at varint],
 //!            [id length u16, operation id, digest u64], [count u8, replaced operations (u64 each)],
-//!            [replicas read u8], [register], [length varint, value]
+//!            [replicas read u8], [register], [field], [length varint, value]
 //!            flags: 1 value, 2 expiry, 4 operation, 8 written by a retry, 16 replaced operations, 32 register,
-//!                   64 replicas read
+//!                   64 replicas read, 128 field
+//! field    = kind u8 (1 a value, 2 a counter; further kinds can extend the format), name length u16, name
 //! versions = varint (twice the number of versions, plus 1 if a history follows), [history], versions in dot order
 //!            An omitted history consists of exactly these versions and all lower dots of their actors.
 //! head     = versions with empty values, total length of the omitted values varint; only in the LSM tree
@@ -26,8 +27,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_wire::codec::{
-    DOT_BYTES, Reader, Result, UNLIMITED, flag, get_dot, put_bytes16, put_list, put_option, put_u64s, put_variant,
-    put_varint, unknown_tag,
+    DOT_BYTES, Reader, Result, UNLIMITED, flag, get_dot, get_field, put_bytes16, put_field, put_list, put_option,
+    put_u64s, put_variant, put_varint, unknown_tag,
 };
 use sloop_wire::limits::{MAX_OPERATION_ID_BYTES, MAX_VALUE_BYTES};
 use sloop_wire::types::{ActorId, Dot, NodeId, OperationId, Value, WallTime};
@@ -46,6 +47,7 @@ const IS_RETRY: u8 = 8;
 const HAS_REPLACED: u8 = 16;
 const HAS_REGISTER: u8 = 32;
 const HAS_REPLICAS_READ: u8 = 64;
+const HAS_FIELD: u8 = 128;
 
 const VERDICTS: [Verdict; 6] =
     [Verdict::Written, Verdict::Deleted, Verdict::Rejected, Verdict::NotAnInteger, Verdict::Overflow, Verdict::Lost];
@@ -169,13 +171,14 @@ fn put_version(out: &mut impl BufMut, version: &Version) {
     out.put_u64_le(dot.actor.0);
     put_varint(out, dot.counter);
     let flags = extras.as_deref().map_or(0, |extras| {
-        let VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register } = extras;
+        let VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register, field } = extras;
         flag(expires_at.is_some(), HAS_EXPIRY)
             | flag(operation.is_some(), HAS_OPERATION)
             | flag(*is_retry, IS_RETRY)
             | flag(!replaced.is_empty(), HAS_REPLACED)
             | flag(register.is_some(), HAS_REGISTER)
             | flag(*replicas_read > 0, HAS_REPLICAS_READ)
+            | flag(field.is_some(), HAS_FIELD)
     });
     out.put_u8(flag(value.is_some(), HAS_VALUE) | flags);
     put_varint(out, written_at.0);
@@ -195,7 +198,7 @@ fn put_value(out: &mut impl BufMut, value: &Value) {
 }
 
 fn put_extras(out: &mut impl BufMut, extras: &VersionExtras) {
-    let VersionExtras { expires_at, operation, replaced, replicas_read, register, .. } = extras;
+    let VersionExtras { expires_at, operation, replaced, replicas_read, register, field, .. } = extras;
     if let Some(expires_at) = expires_at {
         put_varint(out, expires_at.0);
     }
@@ -214,6 +217,9 @@ fn put_extras(out: &mut impl BufMut, extras: &VersionExtras) {
     }
     if let Some(register) = register {
         put_register(out, register);
+    }
+    if field.is_some() {
+        put_field(out, field.as_ref());
     }
 }
 
@@ -297,8 +303,7 @@ fn get_register(from: &mut Reader) -> Result<Register> {
 
 fn get_version(from: &mut Reader) -> Result<Version> {
     let dot = Dot { actor: ActorId(from.u64("actor")?), counter: from.varint("counter")? };
-    let known = HAS_VALUE | HAS_EXPIRY | HAS_OPERATION | IS_RETRY | HAS_REPLACED | HAS_REGISTER | HAS_REPLICAS_READ;
-    let flags = from.flags("version flags", known)?;
+    let flags = from.u8("version flags")?;
     Ok(Version {
         dot,
         written_at: WallTime(from.varint("written at")?),
@@ -318,7 +323,16 @@ fn get_extras(from: &mut Reader, flags: u8) -> Result<VersionExtras> {
     }
     let replicas_read = if flags & HAS_REPLICAS_READ == 0 { 0 } else { from.u8("replicas read")? };
     let register = if flags & HAS_REGISTER == 0 { None } else { Some(Box::new(get_register(from)?)) };
-    Ok(VersionExtras { expires_at, operation, is_retry: flags & IS_RETRY != 0, replicas_read, replaced, register })
+    let field = if flags & HAS_FIELD == 0 { None } else { get_field(from)? };
+    Ok(VersionExtras {
+        expires_at,
+        operation,
+        is_retry: flags & IS_RETRY != 0,
+        replicas_read,
+        replaced,
+        register,
+        field,
+    })
 }
 
 fn get_operation(from: &mut Reader) -> Result<Operation> {

@@ -13,6 +13,8 @@
 //! They all remain until a write replaces one of them. That write has a higher logical (Lamport) time, and replaces the
 //! others by their operation id.
 //!
+//! A *field* is a version with a name, so the same join merges the fields of a key: see [`VersionSet::patch`].
+//!
 //! Linearizable keys use the same type with a different merge: see [`Register`].
 //!
 //! Sources: Preguiça, Baquero, Almeida, Fonte and Gonçalves, "Dotted Version Vectors" (2012); Almeida, Shoker and
@@ -23,6 +25,8 @@ mod version;
 mod history;
 mod version_set;
 mod write;
+mod counter;
+mod fields;
 mod register;
 mod context;
 #[cfg(any(test, feature = "test-util"))]
@@ -34,10 +38,13 @@ pub(crate) mod digest;
 pub mod deletion;
 pub mod encoding;
 pub mod entries;
+#[cfg(any(test, feature = "test-util"))]
+pub mod field_model;
 #[cfg(test)]
 mod tests;
 
 pub use context::{Context, ContextKey};
+pub use fields::{AppliedPatch, PatchWrite};
 pub use history::{CausalHistory, DotRange, ReplacedRetry};
 pub use register::{AcceptorRecord, Ballot, Floor, OperationResult, Register, Verdict};
 pub use version::{Operation, OperationHash, Version, VersionExtras};

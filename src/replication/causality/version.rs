@@ -1,6 +1,6 @@
 //! One version of a key.
 
-use sloop_wire::message::{Expiry, WriteMode, write_digest};
+use sloop_wire::message::{Expiry, Field, WriteMode, write_digest};
 use sloop_wire::types::{Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
@@ -18,11 +18,11 @@ pub struct Version {
     /// A Lamport time, higher than that of every version that the writer had seen. A register has the counter of its
     /// [parent](super::VersionSet::with_parent) here instead.
     pub logical_time: u64,
-    /// Rarely used fields, boxed to keep the version small. `None` if all are empty.
+    /// Rarely used attributes, boxed to keep the version small. `None` if all are empty.
     pub extras: Option<Box<VersionExtras>>,
 }
 
-/// The rarely used fields of a [`Version`].
+/// The rarely used attributes of a [`Version`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VersionExtras {
     /// When the value expires, in cluster time. The coordinator sets it once, and reads check it lazily.
@@ -38,6 +38,8 @@ pub struct VersionExtras {
     pub replaced: SmallVec<[OperationHash; 1]>,
     /// For the version of a linearizable key: its Paxos state.
     pub register: Option<Box<Register>>,
+    /// The field whose value this is. Such a version has no operation.
+    pub field: Option<Field>,
 }
 
 /// The idempotency key of a write: the client's operation id, and a digest that distinguishes a retry from a different
@@ -77,6 +79,11 @@ impl Version {
         self.extras.as_ref()?.operation.as_ref()
     }
 
+    /// Returns the field that the version belongs to, if any.
+    pub fn field(&self) -> Option<&Field> {
+        self.extras.as_ref()?.field.as_ref()
+    }
+
     /// Returns whether a retry created the version.
     pub fn is_retry(&self) -> bool {
         self.extras.as_ref().is_some_and(|extras| extras.is_retry)
@@ -103,12 +110,13 @@ impl Version {
         let value = self.value.as_ref().map_or(0, Value::len);
         let operation = self.operation().map_or(0, |operation| operation.id.as_bytes().len() + 8);
         let register = self.register().map_or(0, Register::bytes);
-        FIXED + value + operation + 8 * self.replaced().len() + register
+        let name = self.field().map_or(0, |field| field.name.len());
+        FIXED + name + value + operation + 8 * self.replaced().len() + register
     }
 }
 
 impl VersionExtras {
-    /// Boxes the fields, or returns `None` if all are empty.
+    /// Boxes the attributes, or returns `None` if all are empty.
     pub fn boxed(self) -> Option<Box<VersionExtras>> {
         (self != VersionExtras::default()).then(|| Box::new(self))
     }

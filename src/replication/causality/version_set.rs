@@ -95,7 +95,7 @@ impl VersionSet {
     pub fn visible(&self, now: WallTime) -> impl Iterator<Item = (&Version, &Value)> {
         let is_first = move |i: usize| {
             let is_duplicate = |earlier: &Version| earlier.is_live(now) && earlier.is_duplicate_of(&self.versions[i]);
-            !self.versions[..i].iter().any(is_duplicate)
+            self.versions[i].operation().is_none() || !self.versions[..i].iter().any(is_duplicate)
         };
         let live = self.versions.iter().enumerate().filter(move |(_, version)| version.is_live(now));
         live.filter(move |(i, _)| is_first(*i)).filter_map(|(_, version)| Some((version, version.value.as_ref()?)))
@@ -127,7 +127,7 @@ impl VersionSet {
     }
 
     /// Returns the highest logical time of any version, or 0 if there is none.
-    fn logical_time(&self) -> u64 {
+    pub(super) fn logical_time(&self) -> u64 {
         self.versions.iter().map(|version| version.logical_time).max().unwrap_or(0)
     }
 
@@ -196,6 +196,19 @@ impl VersionSet {
         self.history.covers_all(&older.history)
             && older.history.replaced().is_empty()
             && !self.versions.iter().any(|version| older.history.covers(version.dot))
+    }
+
+    /// Returns whether `self` has built on all of `older`, as a patch does. If so, the join equals `self`.
+    pub fn includes(&self, older: &VersionSet) -> bool {
+        let survives = |version: &Version| match older.version(version.dot) {
+            Some(stored) => stored.is_tombstone() == version.is_tombstone(),
+            None => !older.history.covers(version.dot),
+        };
+        self.versions.len() > 1
+            && older.register().is_none()
+            && !older.is_head()
+            && self.history.descends(&older.history)
+            && self.versions.iter().all(survives)
     }
 
     /// Returns whether there is a version with this dot.
@@ -318,16 +331,16 @@ impl VersionSet {
             return SmallVec::new();
         }
         let mut all = SmallVec::<[Replacement; 1]>::new();
-        for version in
-            incoming.versions.iter().filter(|version| before.is_none_or(|before| !before.contains(version.dot)))
-        {
+        let replacing = incoming.versions.iter().filter(|version| !version.replaced().is_empty());
+        for version in replacing.filter(|version| before.is_none_or(|before| !before.contains(version.dot))) {
             for &operation in version.replaced() {
                 all.push(Replacement { operation, logical_time: version.logical_time, by: version.dot });
             }
         }
         let Some(latest) = self.versions.iter().max_by_key(|version| version.logical_time) else { return all };
         let before = before.map_or(&[][..], |before| &before.versions);
-        for removed in before.iter().chain(&incoming.versions).filter(|version| !self.contains(version.dot)) {
+        let with_operation = before.iter().chain(&incoming.versions).filter(|version| version.operation().is_some());
+        for removed in with_operation.filter(|version| !self.contains(version.dot)) {
             let operation = removed.operation().map(Operation::hash);
             if let Some(operation) = operation.filter(|operation| !all.iter().any(|one| one.operation == *operation)) {
                 all.push(Replacement {

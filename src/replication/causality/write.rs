@@ -65,7 +65,7 @@ pub struct CreatedVersion {
     pub versions: VersionSet,
     /// The delta that other replicas merge. `None` if `versions` is the delta, as for a version without siblings.
     pub delta: Option<VersionSet>,
-    /// The dots of the versions that the write replaced at the coordinator, sorted.
+    /// The dots of the versions that the write replaced at the coordinator, sorted. Fields are left out.
     pub superseded: DotList,
 }
 
@@ -103,7 +103,9 @@ impl VersionSet {
         history.insert(DotRange { actor: dot.actor, after: self.history.max_counter(dot.actor), through: dot.counter });
         let is_retry = is_retry && operation.is_some();
         let replicas_read = if operation.is_some() { replicas_read } else { 0 };
-        let extras = VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register: None }.boxed();
+        let extras =
+            VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register: None, field: None }
+                .boxed();
         let is_put = value.is_some();
         let versions = smallvec![Version { dot, value, written_at, logical_time, extras }];
         let mut delta = VersionSet { history, versions, omitted_bytes: 0 };
@@ -114,20 +116,20 @@ impl VersionSet {
             if is_put {
                 self.check_limits(&delta, dot, limits)?;
             }
-            let superseded = self.versions.iter().map(|old| old.dot).collect();
+            let superseded = self.unnamed_versions().map(|old| old.dot).collect();
             return Ok(CreatedVersion { versions: delta, delta: None, superseded });
         }
         let mut merged = self.join(&delta);
         if is_put {
             self.check_limits(&merged, dot, limits)?;
-        } else if merged.versions.len() > MAX_SIBLINGS {
+        } else if merged.unnamed_versions().count() > MAX_SIBLINGS {
             // Deletes with a stale context would accumulate tombstones, so this delete replaces all older tombstones.
             for tombstone in merged.versions.iter().filter(|stored| stored.is_tombstone() && stored.dot != dot) {
                 delta.history.insert(DotRange::single(tombstone.dot));
             }
             merged = self.join(&delta);
         }
-        let superseded = self.versions.iter().map(|old| old.dot).filter(|old| !merged.contains(*old)).collect();
+        let superseded = self.unnamed_versions().map(|old| old.dot).filter(|old| !merged.contains(*old)).collect();
         let has_no_siblings = merged.versions.len() == 1 && merged.contains(dot);
         Ok(CreatedVersion { versions: merged, delta: (!has_no_siblings).then_some(delta), superseded })
     }
@@ -154,6 +156,11 @@ impl VersionSet {
         visible
     }
 
+    /// Returns the versions that belong to no field.
+    fn unnamed_versions(&self) -> impl Iterator<Item = &Version> {
+        self.versions.iter().filter(|version| version.field().is_none())
+    }
+
     /// Checks the per-key limits after a put. If merges have exceeded a limit, the put must bring the key back below
     /// it. Accepting any put that merely shrinks the key would let concurrent puts on several replicas grow it without
     /// bound.
@@ -164,7 +171,7 @@ impl VersionSet {
         dot: Dot,
         (max_siblings, max_bytes): (usize, usize),
     ) -> Result<(), VersionLimit> {
-        let siblings = after.versions.len();
+        let siblings = after.unnamed_versions().count();
         if siblings > max_siblings {
             return Err(VersionLimit::Siblings { siblings, max: max_siblings });
         }

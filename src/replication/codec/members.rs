@@ -310,7 +310,8 @@ mod tests {
 
     #[test]
     fn message_round_trips_and_truncation_is_rejected() {
-        for (state, golden) in [cluster_state(), ClusterState::default()].into_iter().zip(GOLDEN_MESSAGES) {
+        for (mut state, golden) in [cluster_state(), ClusterState::default()].into_iter().zip(GOLDEN_MESSAGES) {
+            state.members.version = ClusterVersion(1);
             let bytes = encoded(&state);
             assert_eq!(hex::encode(&bytes), golden);
             assert_eq!(bytes.len(), 4 + u32::from_le_bytes(*bytes.first_chunk().unwrap()) as usize);
@@ -343,7 +344,8 @@ mod tests {
 
     #[test]
     fn persisted_state_round_trips() {
-        let ClusterState { members, layout, pending, .. } = cluster_state();
+        let ClusterState { mut members, layout, pending, .. } = cluster_state();
+        members.version = ClusterVersion(1);
         let context_key = ContextKey::new(0x0b);
         let me = NodeId::from_name("node-b");
         let state = PersistedState { cluster: ClusterId(7), context_key, partitions: 2, me, members, layout, pending };

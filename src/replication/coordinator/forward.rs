@@ -4,7 +4,8 @@
 //! A local quorum refers to the region of the node that the client has asked, so such a request stays in that region.
 //! If the region has no replica, the request is forwarded with a majority of all replicas as its quorum.
 //!
-//! A request goes to the best-ranked replica and is hedged.
+//! A request goes to the best-ranked replica and is hedged. A patch only fails over, because a second attempt could
+//! count an add twice, or bring a removed field back.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -134,7 +135,8 @@ impl Forward {
         // After this delay a small write is retried on the next candidate, so the receiver must not start it any later.
         // 0 means no limit.
         let will_retry = request.is_write() && !has_large_value(&request) && !self.candidates.is_empty();
-        let retry_delay = BYPASS_DELAY + self.network_time;
+        let retry_delay =
+            if matches!(*request, Request::Patch(_)) { cx.time_left() / 2 } else { BYPASS_DELAY } + self.network_time;
         let max_delay_ms = if will_retry { u16::try_from(retry_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
             options.age_ms = cx.reply_to.arrival.first_sent.age_ms(cx.now());
@@ -219,7 +221,7 @@ impl Forward {
             elapsed >= FALLBACK_DELAY.min(cx.time_left()) && (cx.now() >= self.due_at + BYPASS_DELAY || is_late);
         let may_hedge = match self.candidates.front() {
             None => false,
-            Some(_) if !cx.reply_to.has_time_to_fail_over(cx.now()) || self.may_be_moving(cx.state) => false,
+            Some(_) if !cx.reply_to.has_time_to_fail_over(cx.now()) || self.waits_for_failure(cx) => false,
             Some(&next) if !may_fall_back && !cx.state.view.layout.is_replica(next, self.partition) => false,
             Some(&next) => is_free || cx.state.may_hedge(self.partition, next),
         };
@@ -283,11 +285,13 @@ impl Forward {
         if matches!(self.request, Request::ListKeys(_)) { MAX_HEDGE_DELAY } else { DEFAULT_HEDGE_DELAY }
     }
 
-    /// Returns whether the request has a large value that may still be on its way to the coordinator or from there to
-    /// the replicas. If a link stalls, its RPC fails, and the request then goes to the next candidate.
-    fn may_be_moving(&self, state: &ShardState) -> bool {
-        has_large_value(&self.request)
-            && self.last_tried.is_some_and(|node| state.verdict(self.partition, node) < Verdict::Unreachable)
+    /// Returns whether the request stays with a coordinator that is slow, but has not failed. A large value may still
+    /// be on its way, and if a link stalls, its RPC fails. A patch waits for half of its remaining time.
+    fn waits_for_failure(&self, cx: &RequestContext) -> bool {
+        let is_pending_patch =
+            matches!(self.request, Request::Patch(_)) && cx.now().since(self.due_at) < cx.time_left();
+        (is_pending_patch || has_large_value(&self.request))
+            && self.last_tried.is_some_and(|node| cx.state.verdict(self.partition, node) < Verdict::Unreachable)
     }
 
     fn has_write_in_flight(&self) -> bool {
@@ -386,10 +390,10 @@ pub(super) fn can_coordinate(view: &View, request: &Request, partition: Partitio
 }
 
 /// Returns whether only a replica may coordinate a write. A fallback does not know what the replicas hold, so it
-/// cannot delete without a context.
+/// cannot delete without a context, or remove a field.
 fn requires_replica(request: &Request) -> bool {
     let is_blind_delete = matches!(request, Request::Delete(Delete { mode: WriteMode::Blind, .. }));
-    request.options().strict || is_blind_delete
+    request.options().strict || is_blind_delete || matches!(request, Request::Patch(patch) if patch.removes())
 }
 
 /// Returns whether another coordinator may succeed after this error. For example, a node that has just started or is

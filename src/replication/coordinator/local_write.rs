@@ -7,12 +7,13 @@
 use std::mem;
 use std::sync::Arc;
 
-use sloop_wire::message::{QuorumReport, Reply, WriteResult};
+use bytes::Bytes;
+use sloop_wire::message::{QuorumReport, Reply, VersionLimit, WriteResult};
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Dot, Key};
+use sloop_wire::types::{Dot, DotList, Key};
 
 use super::context::{Progress, RequestContext};
-use crate::causality::{CreatedVersion, Replacement, Version, VersionSet};
+use crate::causality::{AppliedPatch, CreatedVersion, PatchWrite, Replacement, Version, VersionSet};
 use crate::ids::Lsn;
 use crate::io::Mutation;
 use crate::state::ShardState;
@@ -47,7 +48,8 @@ pub(super) struct LocalWrite {
 }
 
 impl LocalWrite {
-    /// Appends a new version to the WAL. `before` is what the key held when the version was created.
+    /// Appends a new version to the WAL. `before` is what the key held when the version was created, and
+    /// `context` is for the reply.
     #[inline(always)]
     pub(super) fn append(
         state: &mut ShardState,
@@ -55,10 +57,10 @@ impl LocalWrite {
         before: Option<&VersionSet>,
         dot: Dot,
         created: CreatedVersion,
+        context: Bytes,
     ) -> LocalWrite {
         state.actor.mark_dot_used(dot);
         let key = &spec.key;
-        let context = created.delta().context_token(state.context_key, key);
         let CreatedVersion { versions, delta, superseded } = created;
         let version = versions.version(dot);
         let result = WriteResult {
@@ -83,6 +85,31 @@ impl LocalWrite {
         }
         let lsn = state.append_versions(key.clone(), Some(Arc::clone(&versions)), mutation);
         LocalWrite { spec, result, lsn, versions, delta, replaced: Box::default() }
+    }
+
+    /// Applies a patch with the dots from `first`, and appends the result to the WAL.
+    pub(super) fn append_patch(
+        state: &mut ShardState,
+        mut spec: WriteSpec,
+        before: Option<&VersionSet>,
+        first: Dot,
+        patch: PatchWrite,
+    ) -> Result<LocalWrite, VersionLimit> {
+        let expires_at = patch.write.expires_at;
+        // An earlier attempt may have been applied on replicas that this one has not read.
+        let incomplete = patch.write.is_retry && patch.patch.adds();
+        let AppliedPatch { versions, receipt, replicas_read } =
+            before.unwrap_or(&VersionSet::default()).patch(first, patch)?;
+        for counter in first.counter..receipt.counter {
+            state.actor.mark_dot_used(Dot { counter, ..first });
+        }
+        spec.replicas_read = Some(replicas_read);
+        // The client has not seen the other fields, so a write with this context must not replace them.
+        let context = versions.partial_context(|version| version.dot == receipt).encode(state.context_key, &spec.key);
+        let created = CreatedVersion { versions, delta: None, superseded: DotList::default() };
+        let mut write = LocalWrite::append(state, spec, before, receipt, created, context);
+        write.result = WriteResult { expires_at, incomplete, ..write.result };
+        Ok(write)
     }
 
     /// Returns whether the write has no replica other than this node.

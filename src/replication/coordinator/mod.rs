@@ -1,4 +1,4 @@
-//! The coordinator of puts, gets, deletes and listings (Dynamo, §4.5).
+//! The coordinator of gets, puts, patches, deletes and listings (Dynamo, §4.5).
 //!
 //! Any node accepts any request. A replica of the key coordinates the request itself, and any other node forwards it,
 //! at most once. If no replica is reachable, the first fallback node coordinates writes (sloppy quorum).
@@ -8,7 +8,7 @@
 //!
 //! ```text
 //!   get            [Forward] ─▶ Read ─▶ [read repair]
-//!   put, delete    [Forward] ─▶ [Read] ─▶ PendingWrite ─┬─▶ LocalWrite (N = 1)
+//!   write          [Forward] ─▶ [Read] ─▶ PendingWrite ─┬─▶ LocalWrite (N = 1)
 //!                                                       └─▶ Replication
 //!   list           [Forward] ─▶ Listing ─▶ PendingPage
 //! ```
@@ -44,10 +44,10 @@ use local_write::LocalWrite;
 use pending_page::PendingPage;
 use read::{Read, ReadPurpose};
 use replicate::Replication;
-use sloop_wire::message::{Delete, Get, Put, Request, ServerError};
+use sloop_wire::message::{Delete, Get, Put, Refusal, Request, ServerError, WriteMode};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{ActorId, Instant, NodeId};
-use write::PendingWrite;
+use write::{Payload, PendingWrite};
 
 use crate::causality::VersionSet;
 use crate::collections::table::Table;
@@ -292,10 +292,22 @@ impl Coordinator {
                 };
             }
             Request::Put(Put { key, value, mode, operation, options }) => {
-                PendingWrite::new(cx, key, partition, Some(value), mode, operation, options)
+                PendingWrite::new(cx, key, partition, Payload::Value(value), mode, operation, options)
             }
             Request::Delete(Delete { key, mode, operation, options }) => {
-                PendingWrite::new(cx, key, partition, None, mode, operation, options)
+                PendingWrite::new(cx, key, partition, Payload::Tombstone, mode, operation, options)
+            }
+            Request::Patch(patch) => {
+                let (key, operation, options) = (patch.key.clone(), patch.operation.clone(), patch.options);
+                PendingWrite::new(
+                    cx,
+                    key,
+                    partition,
+                    Payload::Patch(Box::new(patch)),
+                    WriteMode::Blind,
+                    operation,
+                    options,
+                )
             }
             Request::Edit(_) | Request::Group(_) => unreachable!("the request is invalid for an ordinary key"),
             Request::Siblings(_) => unreachable!("a request for the local versions is never forwarded"),
@@ -353,6 +365,10 @@ impl Coordinator {
         if state.missing.is_suspended(write.spec.partition) {
             let error = AdmissionError::Corrupt(write.spec.partition).to_server_error(state.core);
             return self.fail_over(state, reply_to, write, error);
+        }
+        // A patch logs all fields of its key, which admission control cannot tell from its size.
+        if write.is_patch() && store.is_backlogged() {
+            return state.refuse(reply_to.requester, Refusal::DiskBacklog);
         }
         match state.newest(&write.spec.key, store.get(&write.spec.key)) {
             Cached::Hit(mut newest) => self.create_version(state, reply_to, write, &mut newest),
@@ -580,6 +596,14 @@ impl Coordinator {
     ) -> KeyVersions {
         let Some((reply_to, request)) = self.remove(state, requester) else { return newest };
         match request {
+            // All patches that have waited for a large key would log it at once, before the store can push back.
+            ActiveRequest::PendingWrite(write)
+                if write.is_patch()
+                    && newest.as_deref().is_some_and(VersionSet::is_large)
+                    && !state.is_durable(state.lsn_of(&write.spec.key)) =>
+            {
+                state.refuse(requester, Refusal::DiskBacklog)
+            }
             ActiveRequest::PendingWrite(write) => self.create_version(state, reply_to, *write, &mut newest),
             request => unreachable!("{request:?} is not waiting for its key"),
         }

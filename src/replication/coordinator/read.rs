@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use sloop_wire::message::{
-    Get, QuorumReport, ReadResult, Reply, RequestOptions, ServerError, Sibling, VersionInfo, VersionList,
+    Get, QuorumReport, ReadResult, Reply, RequestOptions, ServerError, VersionInfo, VersionList,
 };
 use sloop_wire::ring::Partition;
 use sloop_wire::timeouts::EXTRA_REPLICA_WAIT;
@@ -495,12 +495,7 @@ impl Read {
 
     /// Builds the reply to a GET. A key that was never written has no siblings, but still has a context.
     fn result(&self, state: &ShardState, versions: &VersionSet) -> ReadResult {
-        let siblings = versions.visible(state.cluster_time()).map(|(version, value)| Sibling {
-            dot: version.dot,
-            value: value.clone(),
-            written_at: version.written_at,
-            expires_at: version.expires_at(),
-        });
+        let siblings = versions.siblings(state.cluster_time());
         let mut replica_names = Vec::new();
         if self.options.replica_names {
             replica_names.extend(self.responses.iter().map(|(replica, _)| state.view.node_name(*replica)));
@@ -514,14 +509,14 @@ impl Read {
             ..counts
         };
         let context = versions.context_token(state.context_key, &self.key);
-        ReadResult { siblings: siblings.collect(), context, quorum, replica_names }
+        ReadResult { siblings, context, quorum, replica_names }
     }
 
     fn record_stats(&self, state: &mut ShardState, result: &ReadResult) {
         state.hedge_budget.on_success();
         state.stats.reads_by_replicas += 1;
         state.stats.stale_reads += u64::from(self.responses.replicas_differ());
-        state.stats.sibling_reads += u64::from(result.siblings.len() > 1);
+        state.stats.sibling_reads += u64::from(result.opaque_values().count() > 1);
         state.stats.hedges_won += u64::from(self.fanout.hedged_to.is_some_and(|node| self.responses.contains(node)));
         if result.quorum.degraded {
             state.sync_proofs.on_read(state.now.instant);
@@ -671,7 +666,8 @@ fn list_versions(state: &ShardState, key: &Key, versions: &VersionSet) -> Versio
     let infos = versions.as_slice().iter().map(|version| VersionInfo {
         dot: version.dot,
         node: state.view.actor_name(version.dot.actor),
-        value: version.value.clone(),
+        field: version.field().cloned(),
+        value: version.client_value(),
         written_at: version.written_at,
         expires_at: version.expires_at(),
         operation: version.operation().map(|operation| operation.id.clone()),

@@ -1,4 +1,4 @@
-//! The first phase of a put or delete: validation, deduplication of retries, and the creation of the new version.
+//! The first phase of a write: validation, deduplication of retries, and the creation of the new version.
 //! `replicate.rs` has the second phase.
 //!
 //! A blind write first reads W replicas, so that it replaces every earlier write whose quorum overlaps its own. If too
@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use sloop_wire::limits::MIN_RETRY_AGE;
 use sloop_wire::message::{
-    ContextError, Delete, Expiry, Put, QuorumReport, Request, RequestOptions, ServerError, WriteMode, WriteResult,
+    ContextError, Delete, Expiry, Patch, Put, QuorumReport, Request, RequestOptions, ServerError, WriteMode,
+    WriteResult,
 };
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Dot, DotList, Key, OperationId, Value, WallTime};
@@ -17,7 +18,9 @@ use super::context::{Progress, RequestContext};
 use super::local_write::{LocalWrite, WriteSpec};
 use super::responses::Responses;
 use super::timestamp::{protected_range, timestamp};
-use crate::causality::{Context, ContextKey, Operation, Replacement, Supersedes, Version, VersionSet, Write};
+use crate::causality::{
+    Context, ContextKey, Operation, PatchWrite, Replacement, Supersedes, Version, VersionSet, Write,
+};
 use crate::io::Cached;
 use crate::io::arrival::SentAt;
 use crate::io::store::LocalStore;
@@ -25,12 +28,11 @@ use crate::quorum::{FORWARDED_LOCAL_QUORUM, Quorum, Quorums};
 use crate::state::ShardState;
 use crate::state::key_queues::KeyVersions;
 
-/// A put or delete whose version has not been created yet.
+/// A put, delete or patch whose version has not been created yet.
 #[derive(Debug)]
 pub(super) struct PendingWrite {
     pub(super) spec: WriteSpec,
-    /// The new value, or `None` for a delete.
-    value: Option<Value>,
+    payload: Payload,
     supersedes: Supersedes,
     pub(super) operation: Option<Operation>,
     first_sent: SentAt,
@@ -41,13 +43,21 @@ pub(super) struct PendingWrite {
     read_versions: KeyVersions,
 }
 
+/// What a write stores.
+#[derive(Debug)]
+pub(super) enum Payload {
+    Value(Value),
+    Tombstone,
+    Patch(Box<Patch>),
+}
+
 impl PendingWrite {
-    /// Validates a put or, if `value` is `None`, a delete.
+    /// Validates a write.
     pub(super) fn new(
         cx: &mut RequestContext,
         key: Key,
         partition: Partition,
-        value: Option<Value>,
+        payload: Payload,
         mode: WriteMode,
         operation_id: Option<OperationId>,
         options: RequestOptions,
@@ -58,8 +68,11 @@ impl PendingWrite {
         }
         state.quorums.validate(options.quorum)?;
         let needed = state.required_responses(partition, options.quorum, true);
-        let expiry = if value.is_some() { options.expiry } else { None };
-        let operation = Operation::from_request(operation_id, value.as_ref(), &mode, expiry);
+        let operation = match &payload {
+            Payload::Value(value) => Operation::from_request(operation_id, Some(value), &mode, options.expiry),
+            Payload::Tombstone => Operation::from_request(operation_id, None, &mode, None),
+            Payload::Patch(patch) => operation_id.map(|id| Operation::new(id, patch.digest())),
+        };
         let supersedes = match mode {
             WriteMode::Blind => Supersedes::All,
             WriteMode::Sibling => Supersedes::Nothing,
@@ -72,7 +85,7 @@ impl PendingWrite {
         let replicas_read = (supersedes == Supersedes::All).then(|| state.is_readable_replica(partition).into());
         let write = PendingWrite {
             spec: WriteSpec { key, partition, requested_quorum: options.quorum, strict: options.strict, replicas_read },
-            value,
+            payload,
             supersedes,
             operation,
             first_sent: cx.reply_to.arrival.first_sent,
@@ -150,14 +163,14 @@ impl PendingWrite {
     fn context_without_later(&self, state: &ShardState, versions: &VersionSet) -> Option<Context> {
         let later = protected_range(timestamp(self.first_sent, state), state.cluster_time());
         let is_later = |version: &Version| later.contains(&version.written_at);
-        let keeps_any = self.is_blind() && versions.as_slice().iter().any(is_later);
+        let keeps_any = self.is_blind() && !self.is_patch() && versions.as_slice().iter().any(is_later);
         keeps_any.then(|| versions.partial_context(|version| !is_later(version)))
     }
 
     /// Returns whether the write may keep or replicate any of the stored values, which `head` omits.
     pub(super) fn needs_values(&self, state: &ShardState, head: &VersionSet) -> bool {
         let replaces_values = match &self.supersedes {
-            Supersedes::All => self.context_without_later(state, head).is_none(),
+            Supersedes::All => !self.is_patch() && self.context_without_later(state, head).is_none(),
             Supersedes::Nothing | Supersedes::NothingInRestore => false,
             Supersedes::Seen(context) => head.with_values().all(|(version, _)| context.history().covers(version.dot)),
         };
@@ -191,7 +204,7 @@ impl PendingWrite {
         }
         let before = newest.as_deref();
         let partial_context = before.and_then(|before| self.context_without_later(state, before));
-        let PendingWrite { mut spec, value, mut supersedes, operation, options, first_sent, .. } = self;
+        let PendingWrite { mut spec, payload, mut supersedes, operation, options, first_sent, .. } = self;
         let keeps_later = partial_context.is_some();
         if let Some(context) = partial_context {
             supersedes = Supersedes::Seen(context);
@@ -210,8 +223,8 @@ impl PendingWrite {
             Some(time) => Some(time.resolve(state.cluster_time())?),
             None => None,
         };
-        let write = Write {
-            value,
+        let mut write = Write {
+            value: None,
             supersedes,
             operation,
             is_retry: options.retry,
@@ -219,11 +232,24 @@ impl PendingWrite {
             written_at,
             expires_at,
         };
+        match payload {
+            Payload::Value(value) => write.value = Some(value),
+            Payload::Tombstone => {}
+            Payload::Patch(patch) => {
+                let now = state.cluster_time();
+                let expired_by = if state.view.clock.is_reliable() { now } else { WallTime(0) };
+                let patch = PatchWrite { patch: &patch, write, later: protected_range(written_at, now), expired_by };
+                let write = LocalWrite::append_patch(state, spec, before, dot, patch)?;
+                *newest = Some(Arc::clone(&write.versions));
+                return Ok(write);
+            }
+        }
         let created = match before {
             Some(before) => before.create(dot, write)?,
             None => VersionSet::default().create(dot, write)?,
         };
-        let mut write = LocalWrite::append(state, spec, before, dot, created);
+        let context = created.delta().context_token(state.context_key, &spec.key);
+        let mut write = LocalWrite::append(state, spec, before, dot, created, context);
         if keeps_later {
             // The delta lacks the history of the replaced versions, which a replica that is behind needs.
             write.delta = Arc::clone(&write.versions);
@@ -266,7 +292,8 @@ impl PendingWrite {
             written_at: version.map(|version| version.written_at).unwrap_or_default(),
             expires_at: version.and_then(Version::expires_at),
             deduplicated: true,
-            incomplete: false,
+            // Two earlier attempts may have been applied, unaware of each other.
+            incomplete: self.options.retry && matches!(&self.payload, Payload::Patch(patch) if patch.adds()),
             quorum: QuorumReport::default(),
         };
         // The reply will claim that W replicas have the write, so all of them must recognize the next retry. This node
@@ -292,9 +319,10 @@ impl PendingWrite {
             Supersedes::Seen(context) => WriteMode::Context(context.encode(context_key, &key)),
         };
         let operation = self.operation.map(|operation| operation.id);
-        match self.value {
-            Some(value) => Request::Put(Put { key, value, mode, operation, options }),
-            None => Request::Delete(Delete { key, mode, operation, options }),
+        match self.payload {
+            Payload::Patch(patch) => Request::Patch(*patch),
+            Payload::Value(value) => Request::Put(Put { key, value, mode, operation, options }),
+            Payload::Tombstone => Request::Delete(Delete { key, mode, operation, options }),
         }
     }
 
@@ -309,7 +337,12 @@ impl PendingWrite {
             Supersedes::All | Supersedes::Nothing | Supersedes::NothingInRestore => 0,
             Supersedes::Seen(context) => context.bytes(),
         };
-        self.spec.key.as_bytes().len() + self.value.as_ref().map_or(0, Value::len) + context
+        let payload = match &self.payload {
+            Payload::Value(value) => value.len(),
+            Payload::Tombstone => 0,
+            Payload::Patch(patch) => patch.bytes(),
+        };
+        self.spec.key.as_bytes().len() + payload + context
     }
 
     /// Returns whether the write has no context, and replaces all earlier versions.
@@ -317,14 +350,18 @@ impl PendingWrite {
         self.supersedes == Supersedes::All
     }
 
+    pub(super) fn is_patch(&self) -> bool {
+        matches!(self.payload, Payload::Patch(_))
+    }
+
     /// Returns whether this is a delete without a context. It deletes whatever a read quorum holds.
     pub(super) fn is_blind_delete(&self) -> bool {
-        self.value.is_none() && self.is_blind()
+        matches!(self.payload, Payload::Tombstone) && self.is_blind()
     }
 
     /// Returns whether only a replica may create the version. A fallback does not know what the replicas hold.
     fn requires_replica(&self) -> bool {
-        self.spec.strict || self.is_blind_delete()
+        self.spec.strict || self.is_blind_delete() || matches!(&self.payload, Payload::Patch(patch) if patch.removes())
     }
 
     fn is_on_replica(&self, state: &ShardState) -> bool {

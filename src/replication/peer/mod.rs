@@ -514,6 +514,7 @@ impl PeerRequest {
 /// Returns whether a client's request carries a value of at least [`MIN_LARGE_SET_BYTES`].
 pub(crate) fn has_large_value(request: &Request) -> bool {
     request.value().is_some_and(|value| value.len() >= MIN_LARGE_SET_BYTES)
+        || matches!(request, Request::Patch(patch) if patch.bytes() >= MIN_LARGE_SET_BYTES)
 }
 
 /// Why a peer rejected a request.

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use sloop_hedging::peers::Health;
-use sloop_wire::message::{OperationNumber, Refusal, Request};
+use sloop_wire::message::{OperationNumber, Refusal, Request, ServerError};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 
@@ -389,6 +389,10 @@ impl Shard {
     #[inline]
     fn on_request(&mut self, reply_to: ReplyTo, request: Request, store: &mut impl LocalStore) {
         let Shard { state, coordinator, paxos, .. } = self;
+        if matches!(request, Request::Patch(_)) && state.view.version < ClusterVersion::THIRD {
+            let error = ServerError::NotFinalized { needed: ClusterVersion::THIRD.0, active: state.view.version.0 };
+            return state.reply(reply_to.requester, Err(error));
+        }
         let key = linearizable_key(&request);
         let mut store_error = None;
         if request.is_write() {

@@ -370,7 +370,9 @@ impl ShardState {
     /// Joins incoming versions with the newest ones. Allocates only if both contribute.
     fn join(newest: Option<&VersionSet>, incoming: &Arc<VersionSet>) -> Arc<VersionSet> {
         match newest {
-            Some(newest) if !incoming.supersedes(newest) => Arc::new(newest.join(incoming)),
+            Some(newest) if !incoming.supersedes(newest) && !incoming.includes(newest) => {
+                Arc::new(newest.join(incoming))
+            }
             _ => Arc::clone(incoming),
         }
     }

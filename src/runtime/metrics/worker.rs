@@ -320,7 +320,7 @@ impl OperationKind {
     pub fn of(request: &Request) -> OperationKind {
         OperationKind(match request {
             Request::Get(_) => 0,
-            Request::Put(_) => 1,
+            Request::Put(_) | Request::Patch(_) => 1,
             Request::Delete(_) => 2,
             Request::Siblings(_) => 3,
             Request::ListKeys(_) => 4,
@@ -366,6 +366,7 @@ fn outcome_label(outcome: &Outcome) -> usize {
             | ServerError::Context(_)
             | ServerError::VersionLimit(_)
             | ServerError::WrongKeyKind { .. }
+            | ServerError::NotFinalized { .. }
             | ServerError::OperationAhead { .. }
             | ServerError::LeaseFromFuture { .. }
             | ServerError::OperationTooOld { .. }

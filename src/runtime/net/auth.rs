@@ -13,7 +13,7 @@ use std::sync::Arc;
 use metrics::Counter;
 use sloop_replication::codec::auth::{Secret, SecretId, sha256};
 use sloop_replication::io::tenant::Tenant;
-use sloop_wire::message::{Change, ProgramEffect, Put, Request, ServerError, Watch, WriteMode};
+use sloop_wire::message::{Change, Patch, ProgramEffect, Put, Request, ServerError, Watch, WriteMode};
 use sloop_wire::types::Key;
 
 /// The name under which requests without a valid access token appear in metrics and logs.
@@ -170,7 +170,10 @@ impl Access {
     /// Checks that the token allows a client request.
     #[inline]
     pub fn check(&self, request: &Request) -> Result<(), ServerError> {
-        if matches!(request, Request::Put(Put { mode: WriteMode::RestoredSibling, .. })) {
+        if matches!(
+            request,
+            Request::Put(Put { mode: WriteMode::RestoredSibling, .. }) | Request::Patch(Patch { is_restore: true, .. })
+        ) {
             self.require(Permission::Admin)?;
         }
         if self.is_unrestricted { Ok(()) } else { self.check_restricted(request) }

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
-use sloop_wire::message::{ClientResponse, Outcome, Reply, ServerError};
+use sloop_wire::message::{ClientResponse, Outcome, Reply, ServerError, Sibling};
 
 use super::inbound::{Connection, RequestTag};
 
@@ -69,7 +69,7 @@ pub fn key_bytes(outcome: &Outcome) -> usize {
 /// Returns the total size of the values in an outcome, in bytes.
 pub fn value_bytes(outcome: &Outcome) -> usize {
     match outcome {
-        Ok(Reply::Read(read)) => read.siblings.iter().map(|sibling| sibling.value.len()).sum(),
+        Ok(Reply::Read(read)) => read.siblings.iter().map(Sibling::bytes).sum(),
         Ok(Reply::Siblings(list)) => {
             list.versions.iter().filter_map(|version| version.value.as_ref()).map(|value| value.len()).sum()
         }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-use sloop_wire::message;
+use sloop_wire::message::{self, Field};
 use sloop_wire::quorum::format_quorum;
 use sloop_wire::types::{Key, Value};
 
@@ -172,12 +172,50 @@ pub enum Action {
         /// The value's time to live in milliseconds, if it expires.
         ttl_ms: Option<u64>,
     },
+    /// A patch.
+    Patch(Patch),
     /// A get.
     Read,
     /// A listing of a range that includes the key.
     List,
     /// A request to a key that is checked as a linearizable register.
     Call(Request),
+}
+
+/// The changes of a patch.
+#[derive(Clone, Debug, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub struct Patch {
+    /// The fields to set. Values must be unique per field.
+    pub set: BTreeMap<String, String>,
+    /// The fields and counters to remove.
+    pub remove: BTreeSet<String>,
+    /// The amounts to add. Each must be a power of 16 that is unique per counter, with an exponent below 15.
+    pub add: BTreeMap<String, i64>,
+    /// The time to live of the fields that are set, in milliseconds.
+    pub ttl_ms: Option<u64>,
+}
+
+impl Patch {
+    /// Number of adds that can be told apart in one counter.
+    pub const MAX_ADDS: u32 = 15;
+
+    /// Returns the counter and the amount for the add with this sequence number.
+    pub fn nth_add(sequence: u32) -> (String, i64) {
+        (format!("n{}", sequence / Patch::MAX_ADDS), 16_i64.pow(sequence % Patch::MAX_ADDS))
+    }
+
+    /// Returns the values and amounts that the patch writes.
+    pub(crate) fn writes(&self) -> impl Iterator<Item = (Field, Value)> {
+        let field = |name: &String, is_counter| Field { name: name.as_str().into(), is_counter };
+        let sets =
+            self.set.iter().filter_map(move |(name, text)| Some((field(name, false), Value::new(text.clone()).ok()?)));
+        sets.chain(self.add.iter().map(move |(name, amount)| (field(name, true), Patch::amount_as_value(*amount))))
+    }
+
+    pub(crate) fn amount_as_value(amount: i64) -> Value {
+        Value::new(format!("+{amount}")).expect("a number is a valid value")
+    }
 }
 
 /// The versions that a write intends to replace.
@@ -208,6 +246,13 @@ pub enum Outcome {
         /// The nodes that responded.
         level: AchievedLevel,
     },
+    /// The get succeeded, and the key has fields.
+    Fields {
+        /// All siblings, with their fields. A counter has its count in decimal.
+        values: Vec<(Option<Field>, Value)>,
+        /// The nodes that responded.
+        level: AchievedLevel,
+    },
     /// The listing succeeded.
     Listed {
         /// Whether it has the key.
@@ -221,6 +266,24 @@ pub enum Outcome {
     Rejected,
     /// There was no response, or an error that leaves open whether the write took effect.
     Unknown,
+}
+
+impl Outcome {
+    /// Returns the outcome of a get with these siblings.
+    pub fn read(values: Vec<(Option<Field>, Value)>, level: AchievedLevel) -> Outcome {
+        if values.iter().any(|(field, _)| field.is_some()) {
+            return Outcome::Fields { values, level };
+        }
+        Outcome::Read { values: values.into_iter().map(|(_, value)| value).collect(), level }
+    }
+
+    /// Returns the outcome of a get, in which `fingerprint` stands in for the value of a put.
+    pub fn of_reply(found: &message::ReadResult, fingerprint: impl Fn(&Value) -> Value) -> Outcome {
+        let values = found.siblings.iter().map(|message::Sibling { field, value, .. }| {
+            (field.clone(), if field.is_some() { value.clone() } else { fingerprint(value) })
+        });
+        Outcome::read(values.collect(), found.quorum.into())
+    }
 }
 
 /// An operation, combined from its begin and end events.
@@ -253,6 +316,7 @@ impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (value, replaces, ttl_ms) = match self {
             Action::Write { value, replaces, ttl_ms } => (value, replaces, ttl_ms),
+            Action::Patch(patch) => return write!(f, "{patch:?}"),
             Action::List => return write!(f, "list"),
             Action::Read => return write!(f, "read"),
             Action::Call(request) => return write!(f, "{request:?}"),
@@ -290,6 +354,10 @@ impl fmt::Display for Outcome {
             Outcome::Written { level, retried: false } => write!(f, "written{level}"),
             Outcome::Written { level, retried: true } => write!(f, "written{level}, sent more than once"),
             Outcome::Read { values, level } => write!(f, "returned {values:?}{level}"),
+            Outcome::Fields { values, level } => {
+                let named = values.iter().map(|(field, value)| (field.as_ref().map_or("", |field| &field.name), value));
+                write!(f, "returned {:?}{level}", Vec::from_iter(named))
+            }
             Outcome::Listed { present: true, level } => write!(f, "listed{level}"),
             Outcome::Listed { present: false, level } => write!(f, "not listed{level}"),
             Outcome::Reply(reply) => write!(f, "{reply:?}"),
@@ -326,7 +394,7 @@ pub struct History {
     keys: BTreeMap<Key, Vec<Operation>>,
     /// The key of each operation, and its index among the operations on that key.
     positions: BTreeMap<OpId, (Key, usize)>,
-    values: BTreeSet<(Key, Value)>,
+    values: BTreeSet<(Key, Option<Field>, Value)>,
     /// When the cluster was quiescent, and how accurate its clocks were.
     pub timeline: Timeline,
     latest: u64,
@@ -354,6 +422,9 @@ pub enum InvalidEvent {
     /// Two writes of a key have the same value, so the value does not identify the write.
     #[error("{0} writes the value {1:?}, which was already written to {2}")]
     DuplicateValue(OpId, Value, Key),
+    /// A count would not tell whether it contains this add.
+    #[error("{0} adds {1}, but an amount must be a power of 16 from 1 to 16^14")]
+    InvalidAmount(OpId, i64),
     /// A write has the context of an operation that did not return one.
     #[error("{0} has the context of {1}, which returned no context for key {2}")]
     MissingContext(OpId, OpId, Key),
@@ -410,7 +481,7 @@ impl History {
         let has_calls = first.map(|first| matches!(first.action, Action::Call(_)));
         let is_mixed = match action {
             Action::Call(_) => has_calls == Some(false),
-            Action::Read | Action::Write { .. } => has_calls == Some(true) || key.is_linearizable(),
+            Action::Read | Action::Write { .. } | Action::Patch(_) => has_calls == Some(true) || key.is_linearizable(),
             Action::List => false,
         };
         if is_mixed {
@@ -422,9 +493,20 @@ impl History {
             return Err(InvalidEvent::MissingContext(id, *source, key));
         }
         if let Action::Write { value: Some(value), .. } = &action
-            && !self.values.insert((key.clone(), value.clone()))
+            && !self.values.insert((key.clone(), None, value.clone()))
         {
             return Err(InvalidEvent::DuplicateValue(id, value.clone(), key));
+        }
+        if let Action::Patch(patch) = &action {
+            let is_power = |amount| (0..Patch::MAX_ADDS).any(|exponent| amount == 16_i64.pow(exponent));
+            if let Some(&amount) = patch.add.values().find(|amount| !is_power(**amount)) {
+                return Err(InvalidEvent::InvalidAmount(id, amount));
+            }
+            for (field, value) in patch.writes() {
+                if !self.values.insert((key.clone(), Some(field), value.clone())) {
+                    return Err(InvalidEvent::DuplicateValue(id, value, key));
+                }
+            }
         }
         let operations = self.keys.entry(key.clone()).or_default();
         self.positions.insert(id, (key, operations.len()));
@@ -437,7 +519,10 @@ impl History {
     fn has_context(&self, id: OpId, key: &Key) -> bool {
         let Some((actual_key, index)) = self.positions.get(&id) else { return false };
         actual_key == key
-            && matches!(self.operations(key)[*index].outcome, Outcome::Read { .. } | Outcome::Written { .. })
+            && matches!(
+                self.operations(key)[*index].outcome,
+                Outcome::Read { .. } | Outcome::Fields { .. } | Outcome::Written { .. }
+            )
     }
 
     fn end(&mut self, time: Timestamp, id: OpId, outcome: Outcome) -> Result<(), InvalidEvent> {
@@ -446,8 +531,8 @@ impl History {
         match (&operation.action, &outcome) {
             _ if operation.end != Timestamp::NEVER => return Err(InvalidEvent::DuplicateEnd(id)),
             _ if time < operation.start => return Err(InvalidEvent::EndBeforeBegin(id)),
-            (Action::Read, Outcome::Read { .. })
-            | (Action::Write { .. }, Outcome::Written { .. })
+            (Action::Read, Outcome::Read { .. } | Outcome::Fields { .. })
+            | (Action::Write { .. } | Action::Patch(_), Outcome::Written { .. })
             | (Action::List, Outcome::Listed { .. })
             | (Action::Call(_), Outcome::Reply(_))
             | (_, Outcome::Rejected | Outcome::Unknown) => {}
@@ -475,6 +560,7 @@ impl History {
             match operation.outcome {
                 Outcome::Written { .. } | Outcome::Reply(Reply::Written { .. }) => counts.written += 1,
                 Outcome::Read { .. }
+                | Outcome::Fields { .. }
                 | Outcome::Listed { .. }
                 | Outcome::Reply(Reply::Read { .. } | Reply::Found { .. } | Reply::Omitted {}) => counts.read += 1,
                 Outcome::Rejected | Outcome::Reply(Reply::Refused { .. }) => counts.rejected += 1,

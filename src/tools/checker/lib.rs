@@ -9,12 +9,13 @@
 pub mod history;
 mod violation;
 mod ordinary;
+mod fields;
 pub mod linearizable;
 mod register;
 pub mod jsonl;
 
 pub use history::{
-    AchievedLevel, Action, Event, History, InvalidEvent, OpId, Operation, Options, Outcome, Replaces, Timeline,
+    AchievedLevel, Action, Event, History, InvalidEvent, OpId, Operation, Options, Outcome, Patch, Replaces, Timeline,
     Timestamp,
 };
 use sloop_wire::types::Key;
@@ -30,6 +31,11 @@ pub fn check(history: &History) -> Vec<Violation> {
 pub fn check_key(key: &Key, operations: &[Operation], timeline: &Timeline) -> Vec<Violation> {
     let mut violations = if key.is_linearizable() {
         register::check(key, operations, timeline)
+    } else if operations
+        .iter()
+        .any(|one| matches!(one.action, Action::Patch(_)) || matches!(one.outcome, Outcome::Fields { .. }))
+    {
+        fields::check(key, operations, timeline)
     } else {
         ordinary::check(key, operations, timeline)
     };

@@ -34,6 +34,8 @@ pub enum ViolationKind {
     PhantomValue,
     /// A get returns a write whose reply said that nothing was written.
     RejectedWriteVisible,
+    /// A get returns only a part of a patch.
+    FracturedRead,
     /// A write was acknowledged by fewer nodes than its quorum.
     QuorumNotMet,
     /// No order of the operations on a linearizable key explains a reply.
@@ -52,6 +54,7 @@ impl ViolationKind {
             ViolationKind::Expired => "expired",
             ViolationKind::PhantomValue => "phantom-value",
             ViolationKind::RejectedWriteVisible => "rejected-write-visible",
+            ViolationKind::FracturedRead => "fractured-read",
             ViolationKind::QuorumNotMet => "quorum-not-met",
             ViolationKind::NotLinearizable => "not-linearizable",
             ViolationKind::Unavailable => "unavailable",

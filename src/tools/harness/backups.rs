@@ -15,7 +15,7 @@ use flate2::read::MultiGzDecoder;
 use serde::Deserialize;
 use sloop_checker::linearizable::{Reply, Request};
 use sloop_checker::{AchievedLevel, Action, History, Outcome};
-use sloop_client::{Key, Value};
+use sloop_client::{Field, Key, Value};
 use sloop_loadgen::now;
 use tokio::time::sleep;
 
@@ -28,6 +28,9 @@ const BACKUP_INTERVAL: Duration = Duration::from_secs(3);
 const LEVEL: AchievedLevel =
     AchievedLevel { n: 3, quorum: 2, replicas: 2, fallbacks: 0, degraded: false, stale_ms: None };
 
+/// The values and counters of each key in a backup.
+type SavedKeys = BTreeMap<Key, Vec<(Option<Field>, Value)>>;
+
 /// A line of a backup. The header and the trailer have no key, and all keys of the workloads are text.
 #[derive(Deserialize)]
 struct Line {
@@ -39,7 +42,7 @@ struct Line {
 #[derive(Deserialize)]
 #[serde(untagged, rename_all_fields = "camelCase")]
 enum Sibling {
-    Text { value: String },
+    Text { value: String, counter: Option<String> },
     Binary { value_base64: String },
 }
 
@@ -88,18 +91,19 @@ impl TestRun<'_> {
 }
 
 /// Returns the values of each key in a backup.
-fn parse(backup: impl Read) -> io::Result<BTreeMap<Key, Vec<Value>>> {
+fn parse(backup: impl Read) -> io::Result<SavedKeys> {
     let mut saved = BTreeMap::new();
     for line in BufReader::new(MultiGzDecoder::new(backup)).lines() {
         let Line { key: Some(key), siblings } = serde_json::from_str(&line?)? else { continue };
         let key = Key::new(key).map_err(io::Error::other)?;
         let mut values = vec![];
         for sibling in siblings {
-            let bytes = match sibling {
-                Sibling::Text { value } => value.into_bytes(),
-                Sibling::Binary { value_base64 } => BASE64.decode(value_base64).map_err(io::Error::other)?,
+            let (counter, bytes) = match sibling {
+                Sibling::Text { value, counter } => (counter, value.into_bytes()),
+                Sibling::Binary { value_base64 } => (None, BASE64.decode(value_base64).map_err(io::Error::other)?),
             };
-            values.push(Value::new(bytes).map_err(io::Error::other)?);
+            let field = counter.map(|name| Field { name: name.into(), is_counter: true });
+            values.push((field, Value::new(bytes).map_err(io::Error::other)?));
         }
         if saved.insert(key.clone(), values).is_some() {
             return Err(io::Error::other(format!("it has the key {key} twice")));
@@ -109,14 +113,14 @@ fn parse(backup: impl Read) -> io::Result<BTreeMap<Key, Vec<Value>>> {
 }
 
 /// Returns the reads that a backup amounts to, for all keys in it or in the history.
-fn reads(history: &History, saved: BTreeMap<Key, Vec<Value>>) -> Vec<(Key, Action, Outcome)> {
+fn reads(history: &History, saved: SavedKeys) -> Vec<(Key, Action, Outcome)> {
     let get = |key, reply| (key, Action::Call(Request::Get), Outcome::Reply(reply));
-    let read = |key, values| (key, Action::Read, Outcome::Read { values, level: LEVEL });
+    let read = |key, values| (key, Action::Read, Outcome::read(values, LEVEL));
     let mut omitted: BTreeSet<Key> = history.keys().map(|(key, _)| key.clone()).collect();
     let mut reads = vec![];
     for (key, values) in saved {
         if key.is_linearizable() {
-            for (register, value) in values.iter().flat_map(|value| redis_keys::registers(&key, value)) {
+            for (register, value) in values.iter().flat_map(|(_, value)| redis_keys::registers(&key, value)) {
                 omitted.remove(&register);
                 reads.push(get(register, Reply::Found { value: Some(value) }));
             }
@@ -128,6 +132,9 @@ fn reads(history: &History, saved: BTreeMap<Key, Vec<Value>>) -> Vec<(Key, Actio
     for key in omitted {
         reads.push(if key.is_linearizable() { get(key, Reply::Omitted {}) } else { read(key, vec![]) });
     }
+    // Unlike a get, a backup has only the latest value of a field.
+    let sets_fields = |action: &Action| matches!(action, Action::Patch(patch) if !patch.set.is_empty());
+    reads.retain(|(key, ..)| !history.operations(key).iter().any(|op| sets_fields(&op.action)));
     // The control treats ordinary keys as registers, for which a backup guarantees nothing.
     reads.retain(|(key, ..)| {
         key.is_linearizable() || !history.operations(key).first().is_some_and(|op| matches!(op.action, Action::Call(_)))

@@ -238,6 +238,7 @@ impl HistoryRecorder {
                 ClientWorkload::HotKeys => Builtin::HotKeys(hot_keys::Client { preloaded_keys: self.preloaded_keys }),
                 ClientWorkload::Registers(prefix) => Builtin::Registers(prefix),
                 ClientWorkload::Expiring => Builtin::Expiring,
+                ClientWorkload::Fields(patches) => Builtin::Fields(patches.clone()),
                 ClientWorkload::Redis(keys) => Builtin::Redis(redis::Client::new(*keys)),
                 ClientWorkload::Ycsb(config) => Builtin::Ycsb(ycsb::Client::new(config)),
                 ClientWorkload::Carts(config) => Builtin::Carts(cart::Client::new(config)),

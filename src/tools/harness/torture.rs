@@ -174,6 +174,7 @@ async fn start_nodes_and_clients(run: &TestRun<'_>, config: &TortureConfig) -> R
         (ClientWorkload::Redis(RedisKeys::Hashes), FEATURE_CLIENTS),
         (ClientWorkload::Redis(RedisKeys::Leases), FEATURE_CLIENTS),
         (ClientWorkload::Expiring, FEATURE_CLIENTS),
+        (ClientWorkload::Fields(Default::default()), FEATURE_CLIENTS),
     ];
     if config.has_control {
         workloads.push((ClientWorkload::Registers("control-"), REGISTER_CLIENTS));

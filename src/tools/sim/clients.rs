@@ -1,11 +1,13 @@
 //! Simulated clients: the requests that they generate, and how they react to replies.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use sloop_wire::message::{
-    Delete, Expiry, Get, Outcome, Put, ReadResult, Reply, Request, RequestOptions, SendTime, WriteMode, WriteResult,
+    Delete, Expiry, FieldChange, Get, Outcome, Patch, Put, ReadResult, Reply, Request, RequestOptions, SendTime,
+    WriteMode, WriteResult,
 };
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::Ring;
@@ -43,6 +45,8 @@ pub(super) struct Clients {
     /// When the last abandoned request reaches its node.
     pub in_transit_until: Instant,
     last_value: u64,
+    /// Number of adds to the counters of each key.
+    adds: BTreeMap<Key, u32>,
     registers: Registers,
     /// Number of finished requests.
     pub finished_calls: u64,
@@ -84,6 +88,7 @@ impl Clients {
             idle_until: Instant(0),
             in_transit_until: Instant(0),
             last_value: 0,
+            adds: BTreeMap::new(),
             registers: Registers::new(clients, ring),
             finished_calls: 0,
         }
@@ -367,7 +372,15 @@ impl Clients {
             operation = retryable.iter().find_map(|retryable| retryable.operation().cloned()).or(operation);
         }
         let options = random_options(env, true);
-        let request = if env.rng.per_mille(env.config.deletes) {
+        let request = if env.config.patches > 0 && env.rng.per_mille(env.config.patches) {
+            let adds = self.adds.entry(key.clone()).or_default();
+            let mut patch =
+                Patch { operation, options, ..Patch::new(key, random_changes(self.last_value, adds, &mut env.rng)) };
+            if matches!(patch.changes[0].1, FieldChange::Set(_)) && env.rng.per_mille(env.config.expiring) {
+                patch.options.expiry = Some(Expiry::After(env.rng.pick(&env.config.ttls_ms)));
+            }
+            Request::Patch(patch)
+        } else if env.rng.per_mille(env.config.deletes) {
             // Only a put can add a sibling.
             let mode = if mode == WriteMode::Sibling { WriteMode::Blind } else { mode };
             Request::Delete(Delete { key, mode, operation, options })
@@ -408,6 +421,28 @@ impl Clients {
 fn random_key(env: &mut Env) -> Key {
     let index = if env.rng.per_mille(300) { 0 } else { env.rng.below(env.config.keys) };
     Key::new(format!("k{index}")).expect("a short key")
+}
+
+/// Returns the changes of a patch. The fields `x` and `y` always change together.
+fn random_changes(value: u64, adds: &mut u32, rng: &mut SimRng) -> Vec<(Arc<str>, FieldChange)> {
+    let mut changes = Vec::new();
+    for names in [&["a"][..], &["b"], &["x", "y"]] {
+        let change = match rng.below(10) {
+            0..3 => FieldChange::Set(Value::new(value.to_string()).expect("a small value")),
+            3 => FieldChange::Remove,
+            _ => continue,
+        };
+        changes.extend(names.iter().map(|&name| (name.into(), change.clone())));
+    }
+    if rng.per_mille(30) {
+        let (counter, _) = sloop_checker::Patch::nth_add(adds.saturating_sub(rng.pick(&[0, 40])));
+        changes.push((counter.into(), FieldChange::Remove));
+    } else if changes.is_empty() || rng.per_mille(300) {
+        let (counter, amount) = sloop_checker::Patch::nth_add(*adds);
+        *adds += 1;
+        changes.push((counter.into(), FieldChange::Add(amount)));
+    }
+    changes
 }
 
 fn random_value_size(env: &mut Env) -> u64 {

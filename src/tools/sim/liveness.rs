@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sloop_replication::quorum::Quorums;
 use sloop_replication::ring::{Layout, View};
-use sloop_wire::message::{Delete, Get, ListKeys, Put, Request, RequestOptions, WriteMode};
+use sloop_wire::message::{Delete, FieldChange, Get, ListKeys, Patch, Put, Request, RequestOptions, WriteMode};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::types::NodeId;
 
@@ -84,6 +84,14 @@ pub(super) fn random_request(world: &mut World, client: usize, timeout: Duration
         }
         0..4 => Request::Get(Get { key, options, after: None }),
         4 => Request::Delete(Delete { key, mode, operation: None, options }),
+        kind @ 5..8 if env.config.patches > 0 && !key.is_linearizable() => {
+            let change = match kind {
+                5 => ("a".into(), FieldChange::Remove),
+                6 => ("a".into(), FieldChange::Set(value)),
+                _ => (String::from_utf8_lossy(value.as_bytes()).into(), FieldChange::Add(1)),
+            };
+            Request::Patch(Patch { options, ..Patch::new(key, vec![change]) })
+        }
         _ => Request::Put(Put { key, value, mode, operation: None, options }),
     }
 }
@@ -115,7 +123,8 @@ fn has_quorum(cluster: &Cluster, core: &[NodeIndex], view: &View, layout: &Layou
     match request {
         _ if request.key().is_some_and(|key| key.is_linearizable()) => replicas > n / 2,
         Request::Delete(Delete { mode: WriteMode::Blind, .. }) => replicas >= r && replicas + fallbacks >= w,
-        Request::Put(_) | Request::Delete(_) => replicas + fallbacks >= w,
+        Request::Patch(patch) if patch.removes() && replicas == 0 => false,
+        Request::Put(_) | Request::Patch(_) | Request::Delete(_) => replicas + fallbacks >= w,
         Request::ListKeys(_) if options.quorum == 0 => replicas >= r.max(n.div_ceil(2)),
         _ => replicas >= r,
     }

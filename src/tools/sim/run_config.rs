@@ -51,14 +51,16 @@ pub enum Scenario {
     Outages,
     /// Nodes with a slow disk, network or CPU, which requests must avoid.
     Slow,
+    /// Like the default, but most writes are patches of a few keys.
+    Fields,
 }
 
 impl Scenario {
     /// All scenarios, in the order of the documentation.
     pub const ALL: &[Scenario] = {
         use Scenario::{
-            Calm, Changes, Default, Deletes, Disks, Five, Large, Linearizable, Network, Outages, Processes, Regions,
-            Slow, Small, Twelve,
+            Calm, Changes, Default, Deletes, Disks, Fields, Five, Large, Linearizable, Network, Outages, Processes,
+            Regions, Slow, Small, Twelve,
         };
         &[
             Default,
@@ -76,6 +78,7 @@ impl Scenario {
             Linearizable,
             Outages,
             Slow,
+            Fields,
         ]
     };
 
@@ -97,6 +100,7 @@ impl Scenario {
             Scenario::Linearizable => "linearizable",
             Scenario::Outages => "outages",
             Scenario::Slow => "slow",
+            Scenario::Fields => "fields",
         }
     }
 }
@@ -226,7 +230,9 @@ pub(crate) struct RunConfig {
     pub has_backlog: bool,
     /// Whether the run has [slow nodes](crate::slow_nodes) in place of rounds.
     pub has_slow_nodes: bool,
-    /// Deletes per thousand writes.
+    /// Patches per thousand writes.
+    pub patches: u64,
+    /// Deletes per thousand other writes.
     pub deletes: u64,
     /// Puts with a TTL, per thousand puts.
     pub expiring: u64,
@@ -302,6 +308,7 @@ impl RunConfig {
             outages: 0,
             has_backlog: false,
             has_slow_nodes: false,
+            patches: 0,
             deletes: rng.pick(&[50, 150, 400]),
             expiring: rng.pick(&[0, 100, 300]),
             ttls_ms: [1_000, 3_000, 8_000, 1_800_000],
@@ -330,6 +337,9 @@ impl RunConfig {
     fn adapt_to(&mut self, scenario: Scenario, rng: &mut SimRng) {
         let none = FaultMix::default();
         let all = self.fault_mix;
+        if self.cluster.0 % 4 == 1 && !matches!(scenario, Scenario::Calm | Scenario::Slow) {
+            self.patches = 600;
+        }
         match scenario {
             Scenario::Default if rng.per_mille(100) => self.focus_on_outages(rng),
             Scenario::Default => {
@@ -378,6 +388,13 @@ impl RunConfig {
             Scenario::Linearizable => self.focus_on_linearizable_keys(rng),
             Scenario::Outages => self.focus_on_outages(rng),
             Scenario::Slow => self.focus_on_slow_nodes(rng),
+            Scenario::Fields => {
+                self.patches = rng.pick(&[900, 980, 1_000]);
+                self.keys = self.keys.min(12);
+                self.linearizable = 0;
+                self.draw_faults(rng);
+                self.maybe_hasten_collection(rng);
+            }
         }
     }
 

@@ -35,6 +35,9 @@ pub(super) fn request(request: &Request) -> String {
             let mode = mode(&delete.mode);
             format!("delete {}{mode}{}{}", delete.key, operation_id(request), options(delete.options))
         }
+        Request::Patch(patch) => {
+            format!("patch {} {:?}{}{}", patch.key, patch.changes, operation_id(request), options(patch.options))
+        }
         Request::Edit(edit) => {
             let change = match &edit.change {
                 Change::Set { value: new, condition, .. } => format!("Set({}, {condition:?})", value(Some(new))),

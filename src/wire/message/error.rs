@@ -79,6 +79,12 @@ pub enum ServerError {
          in {remaining_seconds} s: check the nodes' clocks, and delete the key once its holder has stopped"
     )]
     LeaseFromFuture { ahead_seconds: u64, remaining_seconds: u64 },
+    /// The request needs a newer cluster version than the one that is active. Nothing was written.
+    #[error(
+        "this request needs cluster version {needed}, but the cluster is at version {active}: upgrade all nodes, then \
+         run `sloop cluster finalize-upgrade`"
+    )]
+    NotFinalized { needed: u16, active: u16 },
     /// Too few replicas responded before the deadline. A write may still become visible later.
     #[error("quorum not met: {got} of {needed} required replicas responded before the deadline")]
     QuorumNotMet { needed: u8, got: u8 },
@@ -246,8 +252,7 @@ pub enum ContextError {
     WrongKey,
 }
 
-/// A write would exceed a limit on the versions of its key, so no version was created. The client should read the key
-/// and write with the context of that read.
+/// A write would exceed a limit on the versions of its key, so no version was created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the fields")]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
@@ -269,6 +274,12 @@ pub enum VersionLimit {
          context"
     )]
     Clock { entries: usize, max: usize },
+    /// A patch or its key would have more than [`MAX_FIELDS`](crate::limits::MAX_FIELDS) fields.
+    #[error("the patch or its key would have {fields} fields, but the limit is {max}: remove some, or use more keys")]
+    Fields { fields: usize, max: usize },
+    /// The fields of a patch or its key would exceed [`MAX_FIELDS_BYTES`](crate::limits::MAX_FIELDS_BYTES).
+    #[error("the fields would take {bytes} bytes, but the limit is {max}: put large values under keys of their own")]
+    FieldBytes { bytes: usize, max: usize },
 }
 
 /// The condition under which a conditional write applies.

@@ -146,6 +146,9 @@ impl fmt::Display for OperationNumber {
 /// The part of [`Request::validate`] that applies only to a linearizable `key`. Options that such a key always
 /// satisfies, like a strict quorum, are accepted.
 pub(super) fn validate(request: &Request, key: &Key) -> Result<(), ServerError> {
+    if matches!(request, Request::Patch(_)) {
+        return Err(wrong_key_kind("a linearizable key has no fields: patch a key that does not start with \"=\""));
+    }
     let options = request.options();
     if options.quorum != 0 {
         return Err(wrong_key_kind("a linearizable key always uses a majority of its replicas: omit the quorum"));

@@ -4,10 +4,12 @@ mod edit;
 mod error;
 mod group;
 mod linearizable;
+mod patch;
 mod program;
 mod refusal;
 
 use core::net::SocketAddr;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +17,7 @@ pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition
 pub use error::{ContextError, Precondition, ServerError, VersionLimit, describe_failed_write};
 pub use group::{Group, Watch};
 pub use linearizable::{OperationNumber, context_revision, revision_context};
+pub use patch::{Field, FieldChange, Patch};
 pub use program::{ApplyRequest, Interpreter, Program, ProgramEffect};
 pub use refusal::Refusal;
 
@@ -29,8 +32,8 @@ use crate::limits::{
 pub enum ClientRequest {
     /// A request for one key, or for one page of a listing.
     Single(Request),
-    /// Up to [`MAX_BATCH_KEYS`](crate::limits::MAX_BATCH_KEYS) GETs and PUTs, answered by [`ClientResponse::Batch`] in
-    /// the same order. A batch is not a transaction: each request succeeds or fails independently.
+    /// Up to [`MAX_BATCH_KEYS`](crate::limits::MAX_BATCH_KEYS) GETs, PUTs and patches, answered by
+    /// [`ClientResponse::Batch`] in the same order. A batch is not a transaction: each request succeeds or fails alone.
     Batch(Vec<Request>),
     /// Check that the node responds. Answered by [`ClientResponse::Pong`].
     Ping,
@@ -54,6 +57,8 @@ pub enum Request {
     Put(Put),
     /// Write a tombstone, even if the key was never written.
     Delete(Delete),
+    /// Change some fields of an ordinary key.
+    Patch(Patch),
     /// Change a linearizable key according to its current value.
     Edit(Edit),
     /// Apply several requests to a linearizable key at once.
@@ -85,7 +90,7 @@ pub struct RequestOptions {
     pub max_staleness_ms: Option<u32>,
     /// When the request was sent, which lets a node drop it if it was queued for too long.
     pub send_time: Option<SendTime>,
-    /// When the value of a PUT or an edit expires, or `None` for never. Invalid on other requests.
+    /// When the values of a PUT, patch or edit expire, or `None` for never. Invalid on other requests.
     pub expiry: Option<Expiry>,
     /// Asks for the names of the replicas that responded to a GET.
     pub replica_names: bool,
@@ -338,7 +343,7 @@ pub type Outcome = Result<Reply, ServerError>;
 pub enum Reply {
     /// The result of a GET, even if the key does not exist.
     Read(ReadResult),
-    /// The result of a PUT or DELETE.
+    /// The result of a PUT, DELETE or patch.
     Write(WriteResult),
     /// The result of an edit, even if it has changed nothing.
     Edit(EditResult),
@@ -386,6 +391,8 @@ pub struct QuorumReport {
 pub struct Sibling {
     /// The id of the version.
     pub dot: Dot,
+    /// The field that the value belongs to, or `None` for the value of a put.
+    pub field: Option<Field>,
     /// The value.
     pub value: Value,
     /// When the write was first sent, in cluster time.
@@ -397,7 +404,7 @@ pub struct Sibling {
 /// The result of a GET.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadResult {
-    /// All live siblings, sorted by dot. Empty if the key is absent or deleted.
+    /// All live values, sorted by dot, and then one for each counter. Empty if the key is absent or deleted.
     pub siblings: Vec<Sibling>,
     /// The causal context. A write that passes it back replaces exactly these siblings. A key that was never written
     /// has a context too.
@@ -408,16 +415,17 @@ pub struct ReadResult {
     pub replica_names: Vec<String>,
 }
 
-/// The result of a PUT or DELETE.
+/// The result of a PUT, DELETE or patch.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub struct WriteResult {
     /// The id of the version. It is [`Dot::NONE`] if another write has already replaced the version, which can only
     /// happen with `deduplicated` or `incomplete`.
     pub dot: Dot,
-    /// The causal context after the write, for use in the next write of the key.
+    /// The causal context after the write, for use in the next write of the key. That of a patch covers no field, and
+    /// is only good for reading your own write.
     pub context: Bytes,
-    /// The versions that the write replaced. Empty if `deduplicated` is set.
+    /// The versions that a put or delete replaced, other than fields. Empty if `deduplicated` is set.
     pub superseded: DotList,
     /// When the write was first sent, in cluster time. 0 if `dot` is [`Dot::NONE`].
     pub written_at: WallTime,
@@ -426,7 +434,8 @@ pub struct WriteResult {
     /// Whether an earlier attempt with the same operation id performed the write. Never set on a first attempt.
     pub deduplicated: bool,
     /// Whether the write was sent more than once, so that another attempt may create a second version. `superseded` may
-    /// then omit versions, and the value can return as a sibling (docs/concepts/guarantees.md).
+    /// then omit versions, the value can return as a sibling, and an add can count twice
+    /// (docs/concepts/guarantees.md).
     pub incomplete: bool,
     /// The quorum that the write achieved.
     pub quorum: QuorumReport,
@@ -451,6 +460,8 @@ pub struct VersionInfo {
     pub dot: Dot,
     /// The name of the node that created the version, or the actor id in hexadecimal if that node is unknown.
     pub node: String,
+    /// The field that the version belongs to, if any.
+    pub field: Option<Field>,
     /// The value; `None` for a tombstone.
     pub value: Option<Value>,
     /// When the write was first sent, in cluster time.
@@ -540,7 +551,51 @@ pub struct RingNode {
     pub is_up: bool,
 }
 
+impl ReadResult {
+    /// Returns the siblings that puts have written, which belong to no field.
+    pub fn opaque_values(&self) -> impl Iterator<Item = &Sibling> {
+        self.siblings.iter().filter(|sibling| sibling.field.is_none())
+    }
+
+    /// Whether any value belongs to a field.
+    pub fn has_fields(&self) -> bool {
+        self.siblings.iter().any(|sibling| sibling.field.is_some())
+    }
+
+    /// Returns the latest sibling of each field by timestamp. The dot breaks ties, so all fields agree on the patch.
+    pub fn latest_fields(&self) -> BTreeMap<&Field, &Sibling> {
+        let mut fields = BTreeMap::new();
+        for sibling in &self.siblings {
+            if let Some(field) = &sibling.field {
+                let latest = fields.entry(field).or_insert(sibling);
+                *latest = std::cmp::max_by_key(*latest, sibling, |sibling| (sibling.written_at, sibling.dot));
+            }
+        }
+        fields
+    }
+}
+
+impl Sibling {
+    /// Returns the size of the value in bytes. That of a field includes its name and metadata, since a key has many.
+    pub fn bytes(&self) -> usize {
+        self.value.len() + self.field.as_ref().map_or(0, |field| size_of::<Sibling>() + field.name.len())
+    }
+
+    /// Returns the count if this is a counter field.
+    pub fn count(&self) -> Option<i64> {
+        self.field.as_ref().filter(|field| field.is_counter).and_then(|_| parse_integer(self.value.as_bytes()))
+    }
+}
+
 impl Reply {
+    fn has_fields(&self) -> bool {
+        match self {
+            Reply::Read(found) => found.has_fields(),
+            Reply::Siblings(list) => list.versions.iter().any(|version| version.field.is_some()),
+            _ => false,
+        }
+    }
+
     /// Returns the quorum report, or `None` if the reply has none.
     pub fn quorum_mut(&mut self) -> Option<&mut QuorumReport> {
         match self {
@@ -549,6 +604,26 @@ impl Reply {
             Reply::Edit(edited) => Some(&mut edited.quorum),
             Reply::Keys(page) => Some(&mut page.quorum),
             Reply::Siblings(_) | Reply::Group(_) => None,
+        }
+    }
+}
+
+impl ClientResponse {
+    /// Returns the response for a client without [`FIELDS`](crate::handshake::Features::FIELDS), in which an error
+    /// replaces each reply that has fields. Returns `None` if there is no such reply.
+    #[inline]
+    pub fn without_fields(&self) -> Option<ClientResponse> {
+        let has_fields = |outcome: &Outcome| outcome.as_ref().is_ok_and(Reply::has_fields);
+        let reason = "the key has fields, which this client cannot read: upgrade the client to 0.3 or later";
+        let error = || Err(ServerError::WrongKeyKind { reason: reason.to_owned() });
+        match self {
+            ClientResponse::Single(outcome) if has_fields(outcome) => Some(ClientResponse::Single(error())),
+            ClientResponse::Batch(outcomes) if outcomes.iter().any(has_fields) => {
+                let outcomes =
+                    outcomes.iter().map(|outcome| if has_fields(outcome) { error() } else { outcome.clone() });
+                Some(ClientResponse::Batch(outcomes.collect()))
+            }
+            _ => None,
         }
     }
 }
@@ -597,6 +672,9 @@ impl Request {
             Some(key) if self.depends_on_value() => return Err(linearizable::needs_linearizable_key(key)),
             _ => {}
         }
+        if let Request::Patch(patch) = self {
+            patch.validate()?;
+        }
         if self.may_wait() && self.value_bytes() > MAX_WAITING_VALUE_BYTES {
             return Err(malformed(format!(
                 "a put that waits can have a value of at most {MAX_WAITING_VALUE_BYTES} bytes, not {}: wait for a \
@@ -608,9 +686,9 @@ impl Request {
             (Request::Edit(Edit { change: Change::Delete, .. }), Some(_)) => {
                 Err(malformed("an edit that deletes the value cannot have a time to live or an expiry time"))
             }
-            (Request::Put(_) | Request::Edit(_), Some(Expiry::After(ms))) => check_ttl(ms),
-            (Request::Put(_) | Request::Edit(_), _) => Ok(()),
-            (_, Some(_)) => Err(malformed("only a put or an edit can have a time to live or an expiry time")),
+            (Request::Put(_) | Request::Patch(_) | Request::Edit(_), Some(Expiry::After(ms))) => check_ttl(ms),
+            (Request::Put(_) | Request::Patch(_) | Request::Edit(_), _) => Ok(()),
+            (_, Some(_)) => Err(malformed("only a put, patch or edit can have a time to live or an expiry time")),
             (Request::Delete(Delete { mode: WriteMode::Sibling | WriteMode::RestoredSibling, .. }), _) => {
                 Err(malformed("a delete that replaces nothing has no effect: give the context of a read, or omit it"))
             }
@@ -632,6 +710,7 @@ impl Request {
             Request::Get(get) => Some(&get.key),
             Request::Put(put) => Some(&put.key),
             Request::Delete(delete) => Some(&delete.key),
+            Request::Patch(patch) => Some(&patch.key),
             Request::Edit(edit) => Some(&edit.key),
             Request::Group(group) => Some(&group.key),
             Request::Siblings(key) => Some(key),
@@ -647,6 +726,7 @@ impl Request {
             Request::Get(Get { key, .. })
             | Request::Put(Put { key, .. })
             | Request::Delete(Delete { key, .. })
+            | Request::Patch(Patch { key, .. })
             | Request::Edit(Edit { key, .. })
             | Request::Group(Group { key, .. })
             | Request::Siblings(key) => ring.partition(key),
@@ -661,6 +741,7 @@ impl Request {
             Request::Get(get) => get.options,
             Request::Put(put) => put.options,
             Request::Delete(delete) => delete.options,
+            Request::Patch(patch) => patch.options,
             Request::Edit(edit) => edit.options,
             Request::Group(group) => group.options,
             Request::ListKeys(keys) => keys.options,
@@ -674,6 +755,7 @@ impl Request {
             Request::Get(get) => Some(&mut get.options),
             Request::Put(put) => Some(&mut put.options),
             Request::Delete(delete) => Some(&mut delete.options),
+            Request::Patch(patch) => Some(&mut patch.options),
             Request::Edit(edit) => Some(&mut edit.options),
             Request::Group(group) => Some(&mut group.options),
             Request::ListKeys(keys) => Some(&mut keys.options),
@@ -686,6 +768,7 @@ impl Request {
         match self {
             Request::Put(put) => put.operation.as_ref(),
             Request::Delete(delete) => delete.operation.as_ref(),
+            Request::Patch(patch) => patch.operation.as_ref(),
             Request::Edit(edit) => edit.operation.as_ref(),
             Request::Group(group) => group.operation.as_ref(),
             Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) => None,
@@ -697,6 +780,7 @@ impl Request {
         match self {
             Request::Put(put) => Some(&mut put.operation),
             Request::Delete(delete) => Some(&mut delete.operation),
+            Request::Patch(patch) => Some(&mut patch.operation),
             Request::Edit(edit) => Some(&mut edit.operation),
             Request::Group(group) => Some(&mut group.operation),
             Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) => None,
@@ -718,9 +802,12 @@ impl Request {
         self.options().time_left(waited)
     }
 
-    /// Adds a wait that is not deducted from the deadline to the [age](RequestOptions::age_ms) of a PUT or DELETE.
+    /// Adds a wait that is not deducted from the deadline to the [age](RequestOptions::age_ms) of a write.
     pub fn add_age(&mut self, waited: Duration) {
-        if let Request::Put(Put { options, .. }) | Request::Delete(Delete { options, .. }) = self {
+        if let Request::Put(Put { options, .. })
+        | Request::Delete(Delete { options, .. })
+        | Request::Patch(Patch { options, .. }) = self
+        {
             options.age_ms = options.age_ms.saturating_add(u32::try_from(waited.as_millis()).unwrap_or(u32::MAX));
         }
     }
@@ -737,6 +824,9 @@ impl Request {
 
     /// Returns the total size of the values and programs that the request or its parts carry, in bytes.
     pub fn value_bytes(&self) -> usize {
+        if let Request::Patch(patch) = self {
+            return patch.bytes();
+        }
         let code_bytes = |part: &Request| part.program().map_or(0, |program| program.code.len());
         self.parts().iter().map(|part| part.value().map_or_else(|| code_bytes(part), Value::len)).sum()
     }
@@ -753,11 +843,11 @@ impl Request {
         if let Request::Group(group) = self { &group.requests } else { std::slice::from_ref(self) }
     }
 
-    /// Whether the request is or includes a PUT, a DELETE or an edit, or starts a watch.
+    /// Whether the request is or includes a PUT, a DELETE, a patch or an edit, or starts a watch.
     #[inline]
     pub fn is_write(&self) -> bool {
         self.parts().iter().any(|part| matches!(part, Request::Put(_) | Request::Delete(_) | Request::Edit(_)))
-            || matches!(self, Request::Group(Group { watch: Some(Watch::Start), .. }))
+            || matches!(self, Request::Patch(_) | Request::Group(Group { watch: Some(Watch::Start), .. }))
     }
 
     /// Whether the request is a delete, or a program or group that can only read and delete.

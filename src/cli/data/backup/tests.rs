@@ -63,7 +63,7 @@ async fn throttle_keeps_its_rate_after_a_pause() {
     let mut throttle = Throttle::new(Some(1_000));
     tokio::time::sleep(Duration::from_secs(60)).await;
     let started = Instant::now();
-    let values = [SavedValue { value: Value::new(vec![0; 99]).unwrap(), expires_at: None }];
+    let values = [SavedValue { field: None, value: Value::new(vec![0; 99]).unwrap(), expires_at: None }];
     for _ in 0..50 {
         throttle.admit(&Key::new("k").unwrap(), &values).await;
     }
@@ -266,7 +266,8 @@ async fn rotation_keeps_what_the_new_backup_cannot_replace() {
 async fn restores_keys_that_merges_pushed_over_the_limits() {
     let (_node, client) = start_node().await;
     for (key, count, bytes) in [("many", 3 * MAX_SIBLINGS, 1), ("large", 2, MAX_VALUE_BYTES)] {
-        let values = vec![SavedValue { value: Value::new(vec![b'v'; bytes]).unwrap(), expires_at: None }; count];
+        let values =
+            vec![SavedValue { field: None, value: Value::new(vec![b'v'; bytes]).unwrap(), expires_at: None }; count];
         let entry = dump_format::entry(&Key::new(key).unwrap(), &values);
         let dump = format!("{}\n{entry}\n{{\"keys\":1}}\n", dump_format::header(Manifest::default()));
         let mut loader = Loader::new(client.clone(), false, None);

@@ -13,6 +13,7 @@ const decode = base64 => Uint8Array.from(atob(base64 ?? ''), c => c.charCodeAt(0
 const encode = text => btoa(toUtf8(text))
 const problem = message => h('p', { className: 'problem' }, icon('bad'), message)
 const isLive = version => !version.tombstone && !version.expired
+const nameOf = version => version.field ?? version.counter
 
 /** Returns the latest expiry of the siblings, or null if one of them never expires. */
 function lastExpiry(siblings) {
@@ -50,11 +51,12 @@ function finding(replicas, versions) {
   const behind = responded.filter(replica => versions.some(version => !version.on.includes(replica.name)))
   if (!versions.length)
     return { level: 'ok', title: 'Not found', text: 'The key was never written, or its tombstone has been purged.' }
-  if (values > 1) {
+  const fields = new Set(versions.filter(isLive).map(nameOf).filter(Boolean)).size
+  if (values > 1 && !fields) {
     const text = 'These values were written concurrently. Keep one of them, or write a merged value.'
     return { level: 'warn', title: `${values} siblings`, text }
   }
-  const title = values ? 'One value' : versions[0].expired ? 'Expired' : 'Deleted'
+  const title = fields ? plural(fields, 'field') : values ? 'One value' : versions[0].expired ? 'Expired' : 'Deleted'
   if (behind.length) {
     const list = behind.map(replica => replica.name)
     return {
@@ -193,7 +195,7 @@ export default function keys({ request }) {
     const path = `/kv/${percentEncode(key)}`
     try {
       const read = await request(path)
-      const chosen = read.found && choose(read.siblings)
+      const chosen = read.found && !read.fields && choose(read.siblings)
       if (chosen) {
         const body = JSON.stringify({ valueBase64: chosen.valueBase64, context: read.context })
         const headers = { 'Content-Type': 'application/json' }
@@ -209,11 +211,12 @@ export default function keys({ request }) {
 
   function versionRow(key, version, replicas, isOne) {
     const { text, isTruncated, isText } = readable(version)
+    const name = nameOf(version) ? h('b', {}, `${nameOf(version)}: `) : ''
     const value = version.tombstone
       ? [h('em', {}, version.expired ? 'expired' : 'deleted')]
       : [
-          h('pre', {}, h(version.expired ? 's' : 'span', {}, text, isTruncated ? ' …' : '')),
-          h('small', {}, `${bytes(version.valueBytes)}${isText ? '' : ', binary'}`),
+          h('pre', {}, name, h(version.expired ? 's' : 'span', {}, text, isTruncated ? ' …' : '')),
+          h('small', {}, version.counter ? 'counter' : `${bytes(version.valueBytes)}${isText ? '' : ', binary'}`),
         ]
     const written = [
       ago(Date.now() - version.lwwMillis),
@@ -285,7 +288,11 @@ export default function keys({ request }) {
   function show(key, { replicas, versions, partition }, read) {
     const { level, title, text } = read ? revisionFinding(read) : finding(replicas, versions)
     const values = versions.filter(isLive)
-    const isOne = values.length < 2 || read !== null
+    const hasFields = values.some(nameOf)
+    const isOne = values.length < 2 || read !== null || hasFields
+    // The receipt of a patch is a tombstone, but has deleted nothing.
+    const byName = (left, right) => (nameOf(left) ?? '').localeCompare(nameOf(right) ?? '')
+    const rows = hasFields ? versions.filter(version => !version.tombstone).sort(byName) : versions
     const heads = ['Value', 'Written'].map(name => h('th', {}, name))
     const replicaHeads = replicas.map(replica => h('th', { className: 'replica' }, replica.name))
     const table = h(
@@ -295,7 +302,7 @@ export default function keys({ request }) {
       h(
         'tbody',
         {},
-        versions.map(version => versionRow(key, version, replicas, isOne)),
+        rows.map(version => versionRow(key, version, replicas, isOne)),
       ),
     )
     found.replaceChildren(

@@ -9,7 +9,8 @@ async fn put(server: &TestServer, path: &str, headers: &[(&str, &str)]) -> HttpR
 #[tokio::test]
 async fn entity_tag_is_the_revision() {
     let server = TestServer::start(None).await;
-    assert_eq!(server.get("/kv/=a").await.json(), json!({"found": false, "revision": 0}));
+    let absent = server.get("/kv/=a").await;
+    assert_eq!(absent.json(), json!({"found": false, "context": absent.header("x-sloop-context"), "revision": 0}));
     let created = put(&server, "/kv/=a", &[("if-match", "\"0\"")]).await;
     let tag = created.header("etag");
     assert_eq!(tag, format!("\"{}\"", created.json()["revision"]));

@@ -27,6 +27,7 @@ mod access;
 mod cluster;
 mod dashboard;
 mod edits;
+mod fields;
 mod linearizable;
 mod topology;
 mod openapi;
@@ -218,7 +219,7 @@ async fn absent_and_deleted_keys_return_404() {
     for path in ["/kv/absent", "/kv/deleted"] {
         let response = server.get(path).await;
         assert_eq!(response.status, StatusCode::NOT_FOUND);
-        assert_eq!(&response.body[..], br#"{"found":false}"#);
+        assert_eq!(response.json(), json!({"found": false, "context": response.header("x-sloop-context")}));
         assert!(!response.context().is_empty(), "a 404 has a context too");
     }
 }
@@ -309,7 +310,7 @@ async fn unknown_paths_return_404() {
 async fn wrong_method_returns_405_with_allow() {
     let server = TestServer::start(None).await;
     let cases = [
-        (Method::PATCH, "/kv/a", "GET,HEAD,PUT,DELETE,POST"),
+        (Method::TRACE, "/kv/a", "GET,HEAD,PUT,PATCH,DELETE,POST"),
         (Method::PUT, "/admin/health", "GET,HEAD"),
         (Method::DELETE, "/debug/siblings/a", "GET,HEAD"),
         (Method::PUT, "/kv/", "GET,HEAD"),

@@ -128,7 +128,7 @@ async fn document_matches_the_routes() {
             assert!(routes().iter().any(|(other, ..)| *other == format!("{path}{{*key}}")), "{path}");
             continue;
         }
-        let response = server.send(Method::PATCH, &path.replace("{*key}", "k"), &[], "").await;
+        let response = server.send(Method::TRACE, &path.replace("{*key}", "k"), &[], "").await;
         assert_eq!(response.status, StatusCode::METHOD_NOT_ALLOWED, "{path}");
         let allowed = response.header("allow").split(',').map(|method| method.trim().to_owned());
         let methods: BTreeSet<String> = allowed.filter(|method| method != "HEAD").collect();

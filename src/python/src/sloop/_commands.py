@@ -6,7 +6,7 @@ Each public function defines the signature and the documentation of a method of 
 import inspect
 import math
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from typing import Any, Literal, TypeAlias, TypeVar, get_args
 
@@ -20,11 +20,13 @@ Context: TypeAlias = Entry | WriteResult | VersionList | PreconditionFailed | by
 Quorum: TypeAlias = int | Literal["local"]
 
 T = TypeVar("T")
+ByName: TypeAlias = Mapping[str, T] | Mapping[bytes, T]
 F = TypeVar("F", bound=Callable[..., Any])
 
 MAX_VALUE_BYTES = 10 * 1024 * 1024
 MAX_CONTEXT_BYTES = 512 * 1024
 MAX_OPERATION_BYTES = 64
+MAX_FIELDS, MAX_FIELDS_BYTES, MAX_FIELD_NAME_BYTES = 1000, 1024 * 1024, 255
 MAX_TTL = 100 * 365 * 86_400
 
 
@@ -109,6 +111,56 @@ def put(
         if not if_absent:
             raise ArgumentError("wait=True needs if_absent=True")
         request.mode = wire.WAIT_UNTIL_ABSENT
+    _set_expiry(request, ttl, expires_at)
+    return request
+
+
+def patch(
+    key: Data,
+    *,
+    set: ByName[Data] | None = None,
+    remove: Iterable[str | bytes] | None = None,
+    add: ByName[int] | None = None,
+    ttl: Duration | None = None,
+    expires_at: float | datetime | None = None,
+    quorum: Quorum | None = None,
+    strict: bool = False,
+    operation: Data | None = None,
+    retry: bool = False,
+    timeout: Duration | None = None,
+) -> Request[WriteResult]:
+    """Changes some fields of an ordinary key atomically, and leaves the others alone. `get` returns them all.
+
+    A name has 1 to 255 bytes of UTF-8, and may occur only once. A key holds up to 1,000 fields and 1 MiB. `ttl` and
+    `expires_at` apply to each field that is set. The other arguments are those of `put`.
+
+    Args:
+        set: The new values of fields.
+        remove: The fields and counters to remove. A concurrent set or add wins.
+        add: The amounts to add to counters, which are 64-bit integers. An acknowledged add counts exactly once, unless
+            the result is `incomplete`.
+    """
+    for name, argument in ("set", set), ("add", add):
+        if argument is not None and not isinstance(argument, Mapping):
+            raise wrong_type(name, "a dict", argument)
+    if remove is not None and (isinstance(remove, (str, bytes)) or not isinstance(remove, Iterable)):
+        raise wrong_type("remove", "a list of names", remove)
+    changes = [_field_name(field) + wire.REMOVE_FIELD for field in remove or ()]
+    size = 0
+    for field, value in set.items() if set else ():
+        data = to_bytes(f"the value of {field!r}", value, MAX_FIELDS_BYTES)
+        size += len(data)
+        changes.append(_field_name(field) + wire.SET_FIELD + bytes32(data))
+    for field, amount in add.items() if add else ():
+        data = struct.pack("<q", to_int(f"the amount for {field!r}", amount, -(2**63), 2**63 - 1))
+        changes.append(_field_name(field) + wire.ADD_TO_FIELD + data)
+    if not 1 <= len(changes) <= MAX_FIELDS:
+        raise ArgumentError(f"a patch must set, remove or add to 1 to {MAX_FIELDS:,} fields, not {len(changes):,}")
+    if size > MAX_FIELDS_BYTES:
+        raise ArgumentError(f"the fields have {size:,} bytes, but the limit is {MAX_FIELDS_BYTES:,}")
+    request: Request[WriteResult] = _for_write(wire.PATCH, key, quorum, strict, operation, retry, timeout)
+    request.mode = b"\0"
+    request.tail = wire.U32.pack(len(changes)) + b"".join(changes)
     _set_expiry(request, ttl, expires_at)
     return request
 
@@ -244,6 +296,10 @@ def _for_write(
     if retry or (request.operation and request.is_linearizable):
         request.flags |= wire.RETRY
     return request
+
+
+def _field_name(name: object) -> bytes:
+    return bytes16(to_bytes("a field name", name, MAX_FIELD_NAME_BYTES))
 
 
 def _quorum(quorum: object) -> int:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from . import _commands
 from . import _protocol as wire
-from ._arguments import MAX_KEY_BYTES, check_callable, to_bytes, to_int, to_key, wrong_type
+from ._arguments import MAX_KEY_BYTES, check_callable, to_bytes, to_int, wrong_type
 from ._backend import Backend, Connection
 from ._commands import MAX_VALUE_BYTES, Quorum
 from ._config import Config
@@ -35,6 +35,8 @@ OVERLOAD_BACKOFF_FACTOR = 4
 MAX_LINEARIZABLE_BACKOFF = 0.04
 # A retry on a linearizable key is always safe, so it may start sooner. A waiter would lose its place in the queue.
 LINEARIZABLE_PING_TIMEOUT = 0.1
+# A patch may apply twice if it is sent to a second node, so it stays with one that is merely slow.
+PATCH_PING_TIMEOUT = 2.0
 # A listing pipelines the requests for this many partitions, because even an empty one costs a round trip.
 PARTITIONS_IN_FLIGHT = 64
 # A linearizable key records these rejections of a retry, so no earlier attempt has applied or ever will.
@@ -163,6 +165,8 @@ class Core:
             is_linearizable = is_linearizable and request.is_linearizable
             waits = waits or request.mode == wire.WAIT_UNTIL_ABSENT
         ping_timeout = LINEARIZABLE_PING_TIMEOUT if is_linearizable and not waits else PING_TIMEOUT
+        if any(call.request.kind == wire.PATCH for call in calls):
+            ping_timeout = PATCH_PING_TIMEOUT
         deadline = monotonic() + timeout
         backoff = MIN_BACKOFF
         while True:
@@ -238,14 +242,18 @@ class Core:
                 pool.release(connection, is_interrupted)
 
     async def update(
-        self, key: Data, change: Callable[[Entry], Any], ttl: Duration | None, expires_at: float | datetime | None
+        self,
+        read: Request[Entry],
+        change: Callable[[Entry], Any],
+        ttl: Duration | None,
+        expires_at: float | datetime | None,
     ) -> WriteResult | None:
         check_callable("change", change)
-        return await self._update(to_key(key), lambda entry: self.backend.call(change, entry), ttl, expires_at)
+        return await self._update(read, lambda entry: self.backend.call(change, entry), ttl, expires_at)
 
     async def modify(
         self,
-        key: Data,
+        read: Request[Entry],
         cls: type[M],
         change: Callable[[M], object],
         ttl: Duration | None,
@@ -264,12 +272,12 @@ class Core:
             data = to_bytes("the result of to_bytes()", value.to_bytes(), MAX_VALUE_BYTES)
             return Change.KEEP if entry.values() == [data] and ttl is None and expires_at is None else data
 
-        await self._update(to_key(key), apply, ttl, expires_at)
+        await self._update(read, apply, ttl, expires_at)
         return value
 
     async def _update(
         self,
-        key: bytes,
+        read: Request[Entry],
         change: Callable[[Entry], Awaitable[Any]],
         ttl: Duration | None,
         expires_at: float | datetime | None,
@@ -277,17 +285,20 @@ class Core:
         keeps_expiry = ttl is None and expires_at is None
         backoff = 0.001
         while True:
-            entry = await self.execute(_commands.get(key))
+            entry = await self.execute(copy.copy(read))
             value = await change(entry)
             if value is Change.KEEP:
                 return None
             if value is Change.DELETE:
-                request = _commands.delete(key, context=entry)
+                request = _commands.delete(read.key, context=entry)
             elif isinstance(value, (str, bytes, bytearray, memoryview)):
                 expiry = entry.expires_at if keeps_expiry else expires_at
-                request = _commands.put(key, value, context=entry, ttl=ttl, expires_at=expiry)
+                request = _commands.put(read.key, value, context=entry, ttl=ttl, expires_at=expiry)
             else:
                 raise wrong_type("the result of change", "str, bytes, Change.KEEP or Change.DELETE", value)
+            request.timeout = read.timeout
+            if read.quorum == wire.LOCAL_QUORUM:
+                request.quorum = read.quorum
             try:
                 return await self.execute(request)
             except ServerError as error:

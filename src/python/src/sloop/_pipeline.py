@@ -36,6 +36,7 @@ class BasePipeline:
 
     get = _queued(_commands.get)
     put = _queued(_commands.put)
+    patch = _queued(_commands.patch)
     delete = _queued(_commands.delete)
     touch = _queued(_commands.touch)
     add = _queued(_commands.add)

@@ -30,10 +30,13 @@ VERSION = 1
 ANY_CORE = 0xFFFF
 # The feature with which a node reports that a request is still arriving.
 PROGRESS_REPORTS = 2
+# The feature with which a node sends the fields of a key.
+FIELDS = 4
 
 # Kinds of requests.
 GET, PUT, DELETE, SIBLINGS, KEYS, PING, INFO, RING, EDIT = 0x01, 0x02, 0x03, 0x04, 0x05, 0x07, 0x08, 0x0A, 0x0B
-WRITES = frozenset({PUT, DELETE, EDIT})
+PATCH = 0x0E
+WRITES = frozenset({PUT, PATCH, DELETE, EDIT})
 _WITH_OPTIONS = WRITES | {GET, KEYS}
 
 # Kinds of responses.
@@ -42,7 +45,7 @@ NODE_INFO, RING_MAP, EDIT_RESULT, PROGRESS, ERROR = 0x88, 0x89, 0x8B, 0x8C, 0xFF
 
 # Request options.
 STRICT, RETRY, STALENESS, TTL, EXPIRY, AFTER, SEND_TIME, WANTS_NAMES = 1, 2, 4, 8, 16, 32, 64, 128
-# Only a put or a delete has this flag, and only a get has AFTER.
+# Only a put, a patch or a delete has this flag, and only a get has AFTER.
 AGE = 32
 LOCAL_QUORUM = 0x80
 ANY_STALENESS = 0xFFFFFFFF
@@ -51,9 +54,12 @@ MAX_DEADLINE = 60.0
 # The tags of write modes and of edits.
 BLIND, SIBLING, CONTEXT, IF_UNCHANGED, IF_ABSENT, IF_REVISION, WAIT_UNTIL_ABSENT = (bytes([tag]) for tag in range(7))
 TOUCH, ADD = b"\0", b"\1"
+SET_FIELD, REMOVE_FIELD, ADD_TO_FIELD = b"\0", b"\1", b"\2"
 
 # Flags in responses.
-_HEDGED, _DEGRADED, _BEHIND_CONTEXT, _SATURATED, _HAS_NAMES = 1, 2, 4, 8, 16
+_HEDGED, _DEGRADED, _BEHIND_CONTEXT, _SATURATED, _HAS_NAMES, _HAS_FIELDS = 1, 2, 4, 8, 16, 32
+_HAS_VALUE, _HAS_FIELD = 1, 2
+_COUNTER = 2
 _APPLIED, _DEDUPLICATED = 1, 2
 _HAS_REPLICAS, _HAS_REGIONS = 1, 2
 _LOCAL_READS, _LOCAL_WRITES = 1, 2
@@ -114,11 +120,11 @@ class Request(Generic[T]):
     bound: bytes = b""
     """The staleness bound of a read, or the expiry of a write."""
     mode: bytes = b""
-    """The context of a read, the mode of a write, or the flags of an edit."""
+    """The context of a read, the mode of a write, or the flags of a patch or an edit."""
     operation: bytes | None = None
     """The operation ID of a write. None until the client has chosen one."""
     tail: bytes = b""
-    """The value of a put, or the change of an edit."""
+    """The value of a put, or the changes of a patch or an edit."""
     partition: int | None = None
     """The partition by which a listing is routed."""
     first_sent: float | None = None
@@ -136,7 +142,7 @@ class Request(Generic[T]):
             age_ms = 0
             if self.first_sent is None:
                 self.first_sent = now
-            elif self.kind in (PUT, DELETE) and not self.is_linearizable:
+            elif self.kind in (PUT, PATCH, DELETE) and not self.is_linearizable:
                 age_ms = min(int(1000 * (now - self.first_sent)), 0xFFFFFFFF)
             flags = self.flags | AGE if age_ms > 0 else self.flags
             body += _OPTIONS.pack(self.quorum, flags, deadline_ms) + self.bound
@@ -245,13 +251,21 @@ class Reader:
     def entry(self) -> Entry:
         report, length = self.unpack(_READ)
         context = self.take(length)
-        siblings = self.list_of(self.sibling)
+        siblings = self.list_of(self.named_sibling if report[4] & _HAS_FIELDS else self.sibling)
         names = self.list_of(self.text16) if report[4] & _HAS_NAMES else []
         return Entry(siblings, context, _quorum_report(report, False), names)
 
     def sibling(self) -> Sibling:
         actor, counter, written_ms, expires_ms, length = self.unpack(_SIBLING)
         return Sibling(self.take(length), Dot(actor, counter), written_ms / 1000, expires_ms / 1000 or None)
+
+    def named_sibling(self) -> Sibling:
+        dot, written_at, expires_at, field = self.dot(), self.u64() / 1000, self.u64() / 1000 or None, self.field()
+        return Sibling(self.bytes32(), dot, written_at, expires_at, *field)
+
+    def field(self) -> tuple[bytes | None, bool]:
+        kind = self.u8()
+        return self.bytes16() if kind else None, kind == _COUNTER
 
     def write_result(self) -> WriteResult:
         report, deduplicated, actor, counter, written_ms, expires_ms, length = self.unpack(_WRITE)
@@ -288,7 +302,9 @@ class Reader:
 
     def version(self) -> VersionInfo:
         fields = self.dot(), self.text16(), self.u64() / 1000 or None, self.u64() / 1000 or None, self.bytes16()
-        return VersionInfo(*fields, value=self.bytes32() if self.u8() else None)
+        flags = self.u8()
+        name, is_counter = self.field() if flags & _HAS_FIELD else (None, False)
+        return VersionInfo(*fields, self.bytes32() if flags & _HAS_VALUE else None, name, is_counter)
 
     def ring(self) -> Ring:
         """Reads a ring. Its `replicas` are empty if the request has named the same layout."""

@@ -6,6 +6,7 @@ from datetime import timedelta
 from typing import NamedTuple, Protocol, TypeAlias, TypeVar
 
 from ._hashing import partition_of
+from .errors import ArgumentError
 
 Data: TypeAlias = str | bytes | bytearray | memoryview
 Duration: TypeAlias = float | timedelta
@@ -92,11 +93,15 @@ class Sibling:
     """When the write was first sent."""
     expires_at: float | None
     """None if the value never expires."""
+    field: bytes | None = None
+    """The name of the field, or None for the value of a put."""
+    is_counter: bool = False
+    """Whether the field is a counter, whose value is its count in decimal."""
 
 
 @dataclass(slots=True)
 class Entry:
-    """The result of a read. It is falsy if the key has no value."""
+    """The result of a read. It is falsy if the key has no value and no field."""
 
     siblings: list[Sibling]
     context: bytes = field(repr=False)
@@ -110,10 +115,27 @@ class Entry:
 
     @property
     def value(self) -> bytes | None:
-        """The most recently written value, or None if the key has none."""
-        if len(self.siblings) > 1:
-            return max(self.siblings, key=lambda sibling: (sibling.written_at, sibling.dot)).value
-        return self.siblings[0].value if self.siblings else None
+        """The most recently written value, or None if the key has none. Fields are left out."""
+        for sibling in reversed(self._by_time()):
+            if sibling.field is None:
+                return sibling.value
+        return None
+
+    @property
+    def fields(self) -> dict[bytes, bytes]:
+        """The value of each field. After concurrent sets it is the latest, and `siblings` has them all."""
+        latest = {each.field: each.value for each in self._by_time() if each.field and not each.is_counter}
+        return dict(sorted(latest.items()))
+
+    @property
+    def counters(self) -> dict[bytes, int]:
+        """The count of each counter field."""
+        return {each.field: int(each.value) for each in self.siblings if each.field and each.is_counter}
+
+    def _by_time(self) -> list[Sibling]:
+        if len(self.siblings) <= 1:
+            return self.siblings
+        return sorted(self.siblings, key=lambda sibling: (sibling.written_at, sibling.dot))
 
     @property
     def expires_at(self) -> float | None:
@@ -127,11 +149,13 @@ class Entry:
         return revision_of(self.context)
 
     def values(self) -> list[bytes]:
-        """Returns the values of all siblings. There are several after concurrent writes."""
-        return [sibling.value for sibling in self.siblings]
+        """Returns the values of all siblings other than fields. There are several after concurrent writes."""
+        return [sibling.value for sibling in self.siblings if sibling.field is None]
 
     def merged(self, cls: type[M]) -> M | None:
         """Merges all siblings into one value of type `cls`, or returns None if there are none."""
+        if any(sibling.field for sibling in self.siblings):
+            raise ArgumentError("the key has fields, which a merged value would replace: use a patch")
         if not self.siblings:
             return None
         merged, *others = map(cls.from_bytes, self.values())
@@ -142,7 +166,7 @@ class Entry:
 
 @dataclass(slots=True)
 class WriteResult:
-    """The result of a put or a delete."""
+    """The result of a put, a patch or a delete."""
 
     dot: Dot
     written_at: float | None
@@ -153,7 +177,7 @@ class WriteResult:
     superseded: list[Dot]
     """The versions that the write replaced."""
     incomplete: bool
-    """The write was sent more than once, so `superseded` may be partial, and the value can return as a sibling."""
+    """The write was sent more than once: `superseded` may be partial, a value can return, and an add count twice."""
     context: bytes = field(repr=False)
     quorum_report: QuorumReport = field(repr=False)
 
@@ -192,6 +216,10 @@ class VersionInfo:
     operation: bytes
     value: bytes | None
     """None for a tombstone."""
+    field: bytes | None = None
+    """The name of the field, or None for the value of a put."""
+    is_counter: bool = False
+    """Whether the field is a counter, whose value is its count in decimal."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -81,6 +81,7 @@ class AsyncClient:
 
     get = _awaitable(_commands.get)
     put = _awaitable(_commands.put)
+    patch = _awaitable(_commands.patch)
     delete = _awaitable(_commands.delete)
     touch = _awaitable(_commands.touch)
     add = _awaitable(_commands.add)
@@ -96,9 +97,13 @@ class AsyncClient:
         *,
         ttl: Duration | None = None,
         expires_at: float | datetime | None = None,
+        quorum: Quorum | None = None,
+        staleness: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> WriteResult | None:
         """Replaces a key's siblings with the result of `change`, which may be async. See `Client.update`."""
-        return await self._get_core().update(key, change, ttl, expires_at)
+        read = _commands.get(key, quorum=quorum, staleness=staleness, timeout=timeout)
+        return await self._get_core().update(read, change, ttl, expires_at)
 
     async def modify(
         self,
@@ -108,9 +113,13 @@ class AsyncClient:
         *,
         ttl: Duration | None = None,
         expires_at: float | datetime | None = None,
+        quorum: Quorum | None = None,
+        staleness: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> M:
         """Lets `change`, which may be async, mutate a key's merged value, and writes it back. See `Client.modify`."""
-        return await self._get_core().modify(key, cls, change, ttl, expires_at)
+        read = _commands.get(key, quorum=quorum, staleness=staleness, timeout=timeout)
+        return await self._get_core().modify(read, cls, change, ttl, expires_at)
 
     async def list(
         self,

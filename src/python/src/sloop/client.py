@@ -93,6 +93,7 @@ class Client:
 
     get = _blocking(_commands.get)
     put = _blocking(_commands.put)
+    patch = _blocking(_commands.patch)
     delete = _blocking(_commands.delete)
     touch = _blocking(_commands.touch)
     add = _blocking(_commands.add)
@@ -108,6 +109,9 @@ class Client:
         *,
         ttl: Duration | None = None,
         expires_at: float | datetime | None = None,
+        quorum: Quorum | None = None,
+        staleness: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> WriteResult | None:
         """Reads a key, passes the entry to `change`, and replaces all of the entry's siblings with the returned value.
 
@@ -118,8 +122,13 @@ class Client:
 
         The key keeps its expiry (`Entry.expires_at`) unless `ttl` or `expires_at` is given; `ttl=math.inf` removes it.
         If an ordinary key expires between the read and the write, nothing is written and the result is None.
+
+        `quorum`, `staleness` and `timeout` apply to the read, as in `get`. With `quorum=1`, the update needs only one
+        replica, and the values that it has missed remain as siblings. The write has the same timeout, and uses the
+        cluster's W, or a local quorum if the read does.
         """
-        return run(self._get_core().update(key, change, ttl, expires_at))
+        read = _commands.get(key, quorum=quorum, staleness=staleness, timeout=timeout)
+        return run(self._get_core().update(read, change, ttl, expires_at))
 
     def modify(
         self,
@@ -129,12 +138,16 @@ class Client:
         *,
         ttl: Duration | None = None,
         expires_at: float | datetime | None = None,
+        quorum: Quorum | None = None,
+        staleness: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> M:
         """Reads a key as a `Mergeable` of type `cls`, lets `change` mutate the value, writes it back, and returns it.
 
-        An absent key starts as `cls()`. Concurrent writes and expiry are handled as in `update`.
+        An absent key starts as `cls()`. Concurrent writes, expiry and the options are handled as in `update`.
         """
-        return run(self._get_core().modify(key, cls, change, ttl, expires_at))
+        read = _commands.get(key, quorum=quorum, staleness=staleness, timeout=timeout)
+        return run(self._get_core().modify(read, cls, change, ttl, expires_at))
 
     def list(
         self,

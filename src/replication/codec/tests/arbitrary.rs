@@ -12,10 +12,10 @@ use sloop_wire::handshake::{
 };
 use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::message::{
-    Change, ClientRequest, ClientResponse, ContextError, Delete, Edit, Expiry, Get, ListKeys, NodeInfo,
-    OperationNumber, Outcome, Page, Precondition, Put, QuorumReport, ReadResult, Refusal, Reply, Request,
-    RequestOptions, RingMap, RingNode, SendTime, ServerError, SetCondition, Sibling, TouchCondition, VersionInfo,
-    VersionLimit, VersionList, WriteMode, WriteResult,
+    Change, ClientRequest, ClientResponse, ContextError, Delete, Edit, Expiry, Field, FieldChange, Get, ListKeys,
+    NodeInfo, OperationNumber, Outcome, Page, Patch, Precondition, Put, QuorumReport, ReadResult, Refusal, Reply,
+    Request, RequestOptions, RingMap, RingNode, SendTime, ServerError, SetCondition, Sibling, TouchCondition,
+    VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
 };
 use sloop_wire::request::MAX_PAGE_LIMIT;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
@@ -54,6 +54,11 @@ fn operation_id() -> BoxedStrategy<OperationId> {
 fn dot() -> BoxedStrategy<Dot> {
     (0..5_u64, 1..50_u64)
         .prop_map(|(actor, counter)| Dot { actor: ActorId(actor.wrapping_mul(0x9e37_79b9_7f4a_7c15)), counter })
+        .boxed()
+}
+
+fn field() -> BoxedStrategy<Option<Field>> {
+    option::of(("[a-zü]{1,9}", any::<bool>()).prop_map(|(name, is_counter)| Field { name: name.into(), is_counter }))
         .boxed()
 }
 
@@ -99,8 +104,10 @@ prop_compose! {
         operation in option::of(operation()),
         (is_retry, replicas_read) in (any::<bool>(), 0..4_u8),
         replaced in vec(operation_hash(), 0..3),
+        field in field(),
     ) -> VersionExtras {
-        VersionExtras { expires_at, operation, is_retry, replicas_read, replaced: replaced.into(), register: None }
+        let replaced = replaced.into();
+        VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register: None, field }
     }
 }
 
@@ -176,7 +183,7 @@ prop_compose! {
 }
 
 prop_compose! {
-    /// Only puts and deletes have an age.
+    /// Only puts, patches and deletes have an age.
     fn write_options()(options in options(), age_ms in prop_oneof![Just(0), any::<u32>()]) -> RequestOptions {
         RequestOptions { age_ms, ..options }
     }
@@ -214,6 +221,26 @@ fn delete() -> BoxedStrategy<Request> {
         .boxed()
 }
 
+fn patch() -> BoxedStrategy<Request> {
+    let change = prop_oneof![
+        value().prop_map(FieldChange::Set),
+        Just(FieldChange::Remove),
+        any::<i64>().prop_map(FieldChange::Add),
+        any::<i64>().prop_map(FieldChange::SetCount),
+    ];
+    (
+        key(),
+        vec(("[a-zü]{1,9}".prop_map(Arc::from), change), 0..4),
+        any::<bool>(),
+        option::of(operation_id()),
+        write_options(),
+    )
+        .prop_map(|(key, changes, is_restore, operation, options)| {
+            Request::Patch(Patch { key, changes, is_restore, operation, options })
+        })
+        .boxed()
+}
+
 fn list_keys() -> BoxedStrategy<Request> {
     (list(), options())
         .prop_map(|(List { partition, prefix, after, limit }, options)| {
@@ -247,13 +274,13 @@ fn edit() -> BoxedStrategy<Request> {
 }
 
 fn request() -> BoxedStrategy<Request> {
-    prop_oneof![get(), put(), delete(), edit(), list_keys(), key().prop_map(Request::Siblings)].boxed()
+    prop_oneof![get(), put(), patch(), delete(), edit(), list_keys(), key().prop_map(Request::Siblings)].boxed()
 }
 
 pub(super) fn client_request() -> BoxedStrategy<ClientRequest> {
     prop_oneof![
         5 => request().prop_map(ClientRequest::Single),
-        1 => vec(prop_oneof![get(), put()], 0..5).prop_map(ClientRequest::Batch),
+        1 => vec(prop_oneof![get(), put(), patch()], 0..5).prop_map(ClientRequest::Batch),
         2 => select(vec![ClientRequest::Ping, ClientRequest::Info]),
         1 => (layout_id(), any::<bool>())
             .prop_map(|(known, wants_regions)| ClientRequest::Ring { known, wants_regions }),
@@ -273,8 +300,8 @@ prop_compose! {
 }
 
 fn read_reply() -> BoxedStrategy<Reply> {
-    let sibling = (dot(), value(), wall_time(), expires_at())
-        .prop_map(|(dot, value, written_at, expires_at)| Sibling { dot, value, written_at, expires_at });
+    let sibling = (dot(), field(), value(), wall_time(), expires_at())
+        .prop_map(|(dot, field, value, written_at, expires_at)| Sibling { dot, field, value, written_at, expires_at });
     (vec(sibling, 0..4), bytes(0..90), quorum_report(), vec("[a-z]{0,9}", 0..4))
         .prop_map(|(siblings, context, quorum, replica_names)| {
             Reply::Read(ReadResult { siblings, context, quorum, replica_names })
@@ -300,8 +327,9 @@ prop_compose! {
         (dot, node, value) in (dot(), "[a-zü]{0,20}", option::of(value())),
         (written_at, expires_at) in (wall_time(), expires_at()),
         operation in option::of(operation_id()),
+        field in field(),
     ) -> VersionInfo {
-        VersionInfo { dot, node, value, written_at, expires_at, operation }
+        VersionInfo { dot, field, node, value, written_at, expires_at, operation }
     }
 }
 

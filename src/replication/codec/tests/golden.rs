@@ -9,9 +9,9 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use sloop_wire::handshake::{ConnectionKind, Features, HandshakeReply, Limits, SUPPORTED_VERSIONS, Token, Welcome};
 use sloop_wire::message::{
-    Change, ContextError, Delete, Edit, EditError, EditResult, Expiry, Group, ListKeys, NodeInfo, OperationNumber,
-    Page, Precondition, RingMap, RingNode, SendTime, SetCondition, TouchCondition, VersionInfo, VersionLimit,
-    VersionList, Watch, WriteResult,
+    Change, ContextError, Delete, Edit, EditError, EditResult, Expiry, Field, FieldChange, Group, ListKeys, NodeInfo,
+    OperationNumber, Page, Patch, Precondition, RingMap, RingNode, SendTime, SetCondition, TouchCondition, VersionInfo,
+    VersionLimit, VersionList, Watch, WriteResult,
 };
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
@@ -19,8 +19,8 @@ use smallvec::smallvec;
 
 use super::*;
 use crate::causality::{
-    Ballot, CausalHistory, DotRange, Operation, OperationHash, OperationResult, Register, ReplacedRetry, Replacement,
-    Verdict, Version, VersionExtras, VersionSet,
+    Ballot, CausalHistory, DotRange, Operation, OperationHash, OperationResult, PatchWrite, Register, ReplacedRetry,
+    Replacement, Supersedes, Verdict, Version, VersionExtras, VersionSet, Write,
 };
 use crate::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, decode_peer_response, encode_peer_error,
@@ -287,6 +287,12 @@ fn requests() -> Vec<Sample> {
     let set = Change::Set { value: text("two apples"), condition: SetCondition::IfPresent, keeps_expiry: true };
     let set =
         Request::Edit(Edit { returns_previous: true, operation: operation_id(), ..Edit::new(key("cart:17"), set) });
+    let changes = vec![
+        ("a".into(), FieldChange::Set(text("2"))),
+        ("b".into(), FieldChange::Remove),
+        ("c".into(), FieldChange::Add(-2)),
+        ("d".into(), FieldChange::SetCount(3)),
+    ];
     let single = |name, request| Sample::request(name, ClientRequest::Single(request));
     vec![
         single("get", get.clone()),
@@ -303,6 +309,7 @@ fn requests() -> Vec<Sample> {
         single("put-age", aged(put(WriteMode::Blind, operation_id()))),
         single("delete-age", aged(delete.clone())),
         single("delete-context", delete),
+        single("patch", Request::Patch(Patch::new(key("cart:17"), changes))),
         single("edit-touch", edit(Change::Touch(TouchCondition::IfExpiring))),
         single("edit-add", edit(Change::Add(-2))),
         single("edit-set", set),
@@ -324,6 +331,7 @@ fn responses() -> Vec<Sample> {
     let context = Bytes::from_static(b"token");
     let found = Reply::Read(ReadResult {
         siblings: vec![Sibling {
+            field: None,
             dot: dot(0xa, 7),
             value: text("two apples"),
             written_at: WallTime(1_728_000_000_000),
@@ -349,6 +357,7 @@ fn responses() -> Vec<Sample> {
         quorum: QuorumReport { zones: 2, staleness_ms: None, ..quorum_report() },
     });
     let version = |counter, value, operation| VersionInfo {
+        field: None,
         dot: dot(0xa, counter),
         node: "node-a".to_owned(),
         value,
@@ -381,11 +390,23 @@ fn responses() -> Vec<Sample> {
         deduplicated: false,
         quorum: QuorumReport { n: 3, required: 2, replicas: 2, zones: 1, ..QuorumReport::default() },
     });
+    let siblings_of_fields = [None, Some(false), Some(true)].map(|kind| Sibling {
+        field: kind.map(|is_counter| Field { name: "a".into(), is_counter }),
+        value: text("2"),
+        ..Sibling::default()
+    });
+    let fields = ReadResult {
+        siblings: siblings_of_fields.into(),
+        context: Bytes::new(),
+        quorum: quorum_report(),
+        replica_names: vec![],
+    };
     let single = |name, reply| Sample::response(name, ClientResponse::Single(Ok(reply)));
     vec![
         single("read", found),
         single("read-absent", absent.clone()),
         single("read-names", named),
+        single("read-fields", Reply::Read(fields)),
         single("write", written.clone()),
         single("edit", edited),
         single("siblings", siblings),
@@ -620,6 +641,7 @@ fn stored() -> Vec<Sample> {
         replicas_read: 2,
         replaced: smallvec![OperationHash(0x1234), OperationHash(0x5678)],
         register: None,
+        field: None,
     };
     let full = Version {
         dot: dot(0xa, 7),
@@ -643,8 +665,14 @@ fn stored() -> Vec<Sample> {
     };
     let register =
         Register { ballot: BALLOT, revision: 1_000, results: vec![result], forgotten: 4, voter: Some(NodeId(7)) };
+    let patch =
+        &Patch::new(key("k"), vec![("a".into(), FieldChange::Set(text("2"))), ("n".into(), FieldChange::Add(-2))]);
+    let operation = operation_id().map(|id| Operation::new(id, patch.digest()));
+    let write = Write { operation, ..Write::for_test(None, Supersedes::All) };
+    let patch = PatchWrite { patch, write, later: WallTime(0)..WallTime(0), expired_by: WallTime(0) };
     vec![
         Sample::versions("empty", VersionSet::default()),
+        Sample::versions("fields", VersionSet::default().patch(dot(0xa, 1), patch).unwrap().versions),
         Sample::versions("two", two_versions()),
         Sample::versions("all", all),
         Sample::versions("register", register.into_versions(7, Some(text("-1")), WallTime(1), None)),

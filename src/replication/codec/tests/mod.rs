@@ -100,6 +100,7 @@ fn put(name: &str, value: Vec<u8>) -> Request {
 /// Returns a read result with this many siblings, each with a value of `bytes` bytes.
 fn read_outcome(siblings: u64, bytes: usize) -> Outcome {
     let sibling = |counter| Sibling {
+        field: None,
         dot: Dot { actor: ActorId(1), counter },
         value: Value::new(vec![0; bytes]).unwrap(),
         written_at: WallTime(1),

@@ -254,7 +254,13 @@ impl<'a> Batch<'a> {
     pub(super) fn read(&self, key: &Key) -> ReadResult {
         let Batch { written_at, expires_at, .. } = *self;
         let revision = self.visible_revision();
-        let sibling = self.value.clone().map(|value| Sibling { dot: dot_of(revision), value, written_at, expires_at });
+        let sibling = self.value.clone().map(|value| Sibling {
+            dot: dot_of(revision),
+            field: None,
+            value,
+            written_at,
+            expires_at,
+        });
         ReadResult {
             siblings: sibling.into_iter().collect(),
             context: revision_context(key, revision),
@@ -457,6 +463,7 @@ fn digest_of(request: &Request) -> u64 {
     match request {
         Request::Put(put) => write_digest(Some(&put.value), &put.mode, put.options.expiry),
         Request::Delete(delete) => write_digest(None, &delete.mode, None),
+        Request::Patch(patch) => patch.digest(),
         Request::Edit(edit) => edit.digest(),
         Request::Group(group) => {
             group.requests.iter().fold(Digest::new(), |all, part| all.add([digest_of(part)])).finish()

@@ -67,6 +67,7 @@ impl ShardState {
                 request,
                 Request::Delete(Delete { mode: WriteMode::Blind, .. })
                     | Request::Put(Put { mode: WriteMode::Blind, .. })
+                    | Request::Patch(_)
             );
             let reads_first = options.retry || is_blind;
             let round_trip = if self.quorums.is_local_write(options.quorum) {

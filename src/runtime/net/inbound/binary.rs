@@ -19,6 +19,7 @@ use crate::net::auth::TokenHash;
 #[derive(Debug)]
 pub struct Binary {
     pub(super) token: TokenHash,
+    supports_fields: bool,
     delay: RefCell<QueueingDelay>,
     /// `None` unless the client has asked for progress reports.
     uploads: Option<Box<RefCell<UploadTracker>>>,
@@ -39,7 +40,12 @@ impl From<CorrelationId> for RequestTag {
 
 impl Binary {
     pub(super) fn new(token: TokenHash, features: Features) -> Binary {
-        Binary { token, delay: RefCell::default(), uploads: features.contains(Features::PROGRESS).then(Box::default) }
+        Binary {
+            token,
+            supports_fields: features.contains(Features::FIELDS),
+            delay: RefCell::default(),
+            uploads: features.contains(Features::PROGRESS).then(Box::default),
+        }
     }
 
     pub(super) fn queueing_delay(&self, now: Instant, sent_at_ms: u32) -> Duration {
@@ -89,6 +95,9 @@ impl Connection {
     /// Appends a response to the send buffer, and returns its size in bytes, or 0 if the connection is closed.
     #[inline]
     pub fn respond_to_client(&self, tag: RequestTag, response: &ClientResponse) -> usize {
+        let is_old_client = matches!(&self.protocol, Protocol::Binary(binary) if !binary.supports_fields);
+        let substitute = if is_old_client { response.without_fields() } else { None };
+        let response = substitute.as_ref().unwrap_or(response);
         let bytes = self.complete_request(tag.id, |out| encode_response(out, tag.id, response));
         self.finish_kept_reservation(tag);
         self.record_response_bytes(bytes);

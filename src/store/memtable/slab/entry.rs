@@ -95,8 +95,12 @@ impl<'a> Encoded<'a> {
 
     /// Returns the memory that the entry will use, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        (self.bytes.len() + self.out_of_line.map_or(0, |versions| OUT_OF_LINE_OVERHEAD_BYTES + versions.bytes())) as u64
+        (self.bytes.len() + self.out_of_line.map_or(0, |versions| out_of_line_bytes(versions))) as u64
     }
+}
+
+fn out_of_line_bytes(versions: &VersionSet) -> usize {
+    OUT_OF_LINE_OVERHEAD_BYTES + versions.bytes() + versions.field_overhead_bytes()
 }
 
 impl<'a> Entry<'a> {
@@ -171,7 +175,7 @@ impl<'a> Entry<'a> {
 
     /// Returns the memory usage in bytes.
     pub(crate) fn bytes(self) -> u64 {
-        let out_of_line = self.out_of_line().map_or(0, |versions| OUT_OF_LINE_OVERHEAD_BYTES + versions.bytes());
+        let out_of_line = self.out_of_line().map_or(0, |versions| out_of_line_bytes(&versions));
         (WORD * self.words.len() + out_of_line) as u64
     }
 

@@ -7,10 +7,11 @@ mod tests;
 use std::io::BufRead;
 
 use serde::{Deserialize, Serialize};
+use sloop_wire::message::Field;
 use sloop_wire::types::{Key, LengthError, Value};
 
 use super::history::{
-    AchievedLevel, Action, Event, History, InvalidEvent, OpId, Options, Outcome, Replaces, Timestamp,
+    AchievedLevel, Action, Event, History, InvalidEvent, OpId, Options, Outcome, Patch, Replaces, Timestamp,
 };
 use super::linearizable::{Reply, Request};
 
@@ -117,6 +118,8 @@ struct EventJson {
     call: Option<Request>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reply: Option<Reply>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    patch: Option<Patch>,
 }
 
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq)]
@@ -125,6 +128,7 @@ enum BeginJson {
     Read,
     List,
     Put,
+    Patch,
     Delete,
 }
 
@@ -150,6 +154,10 @@ enum ReplacesJson {
 #[derive(Serialize, Deserialize, Default)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 struct VersionJson {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    field: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    counter: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -194,6 +202,7 @@ fn begin_json(id: OpId, key: &Key, action: &Action, options: &Options) -> EventJ
     let json = EventJson { op, key, key_hex, quorum, strict, region, must_succeed, ..EventJson::default() };
     match action {
         Action::Call(request) => EventJson { call: Some(request.clone()), ..json },
+        Action::Patch(patch) => EventJson { begin: Some(BeginJson::Patch), patch: Some(patch.clone()), ..json },
         Action::Read => EventJson { begin: Some(BeginJson::Read), ..json },
         Action::List => EventJson { begin: Some(BeginJson::List), ..json },
         Action::Write { value, replaces, ttl_ms } => {
@@ -220,9 +229,13 @@ fn end_json(outcome: &Outcome) -> EventJson {
         },
         Outcome::Read { values, level } => EventJson {
             end: Some(EndJson::Read),
-            versions: Some(values.iter().map(version_json).collect()),
+            versions: Some(values.iter().map(|value| version_json(None, value)).collect()),
             level: Some(*level).filter(|level| !is_default(level)),
             ..json
+        },
+        Outcome::Fields { values, level } => EventJson {
+            versions: Some(values.iter().map(|(field, value)| version_json(field.as_ref(), value)).collect()),
+            ..end_json(&Outcome::Read { values: vec![], level: *level })
         },
         Outcome::Listed { present, level } => EventJson {
             end: Some(if *present { EndJson::Listed } else { EndJson::Unlisted }),
@@ -235,9 +248,10 @@ fn end_json(outcome: &Outcome) -> EventJson {
     }
 }
 
-fn version_json(value: &Value) -> VersionJson {
+fn version_json(field: Option<&Field>, value: &Value) -> VersionJson {
     let (value, value_hex) = text_or_hex(value.as_bytes());
-    VersionJson { value, value_hex }
+    let name = |is_counter| field.filter(|field| field.is_counter == is_counter).map(|field| field.name.to_string());
+    VersionJson { field: name(false), counter: name(true), value, value_hex }
 }
 
 fn encode(line: &impl Serialize) -> String {
@@ -328,6 +342,9 @@ fn decode_begin(id: OpId, begin: BeginJson, json: EventJson) -> Result<Event, Pa
     });
     let has_value = json.value.is_some() || json.value_hex.is_some() || json.ttl_ms.is_some();
     let action = match (begin, replaces) {
+        (BeginJson::Patch, None) if !has_value => Action::Patch(json.patch.ok_or(ParseError::Expected("`patch`"))?),
+        (BeginJson::Patch, _) => return Err(ParseError::Expected("a patch without a value and `replaces`")),
+        _ if json.patch.is_some() => return Err(ParseError::Expected("`patch` only in a patch")),
         (BeginJson::Read, None) if !has_value => Action::Read,
         (BeginJson::List, None) if !has_value => Action::List,
         (BeginJson::Read | BeginJson::List, _) => {
@@ -358,7 +375,7 @@ fn decode_outcome(end: EndJson, json: EventJson) -> Result<Outcome, ParseError> 
         (EndJson::Written, None) => Ok(Outcome::Written { level, retried }),
         (EndJson::Written, Some(_)) => Err(ParseError::Expected("a write without `versions`")),
         (EndJson::Read, Some(versions)) if !retried => {
-            Ok(Outcome::Read { values: versions.into_iter().map(decode_version).collect::<Result<_, _>>()?, level })
+            Ok(Outcome::read(versions.into_iter().map(decode_version).collect::<Result<_, _>>()?, level))
         }
         (EndJson::Read, _) => Err(ParseError::Expected("`versions`, and no `retried`")),
         (EndJson::Listed | EndJson::Unlisted, None) if !retried => {
@@ -371,8 +388,11 @@ fn decode_outcome(end: EndJson, json: EventJson) -> Result<Outcome, ParseError> 
     }
 }
 
-fn decode_version(version: VersionJson) -> Result<Value, ParseError> {
-    Ok(Value::new(decode_bytes(version.value, version.value_hex, "a version with one of `value` and `valueHex`")?)?)
+fn decode_version(version: VersionJson) -> Result<(Option<Field>, Value), ParseError> {
+    let is_counter = version.counter.is_some();
+    let field = version.counter.or(version.field).map(|name| Field { name: name.into(), is_counter });
+    let value = decode_bytes(version.value, version.value_hex, "a version with one of `value` and `valueHex`")?;
+    Ok((field, Value::new(value)?))
 }
 
 fn decode_bytes(text: Option<String>, digits: Option<String>, expected: &'static str) -> Result<Vec<u8>, ParseError> {

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use sloop_checker::{AchievedLevel, Action, Event, OpId, Options, Outcome, Replaces};
-use sloop_client::{Client, ClientConfig, Entry, Error, Key, Result, Value, WriteMode, WriteResult};
+use sloop_client::{Client, ClientConfig, Entry, Error, Key, Patch, Result, Value, WriteMode, WriteResult};
 use sloop_loadgen::now;
 use sloop_loadgen::samples::{OpResult, Sample};
 use sloop_loadgen::workload::Rng;
@@ -255,6 +255,17 @@ impl Worker {
         Ok((written, context))
     }
 
+    /// Patches a key, without a TTL.
+    pub(crate) async fn patch(&mut self, key: &Key, changes: sloop_checker::Patch) -> Result<WriteResult> {
+        let client = self.connect().await?;
+        let patch = changes.remove.iter().fold(Patch::new(), Patch::remove);
+        let patch = changes.set.iter().fold(patch, |patch, (name, value)| patch.set(name, value.clone()));
+        let patch = changes.add.iter().fold(patch, |patch, (name, amount)| patch.add(name, *amount));
+        let op = self.begin(key, "put", Action::Patch(changes), self.options.write_quorum);
+        let result = client.patch(key, patch).quorum(self.options.write_quorum).deadline(self.timeout()).await;
+        self.end_write(&op, result)
+    }
+
     /// Gets a key.
     pub async fn read(&mut self, key: &Key) -> Result<(Entry, WriteContext)> {
         let client = self.connect().await?;
@@ -354,8 +365,7 @@ impl Worker {
         let staleness_ms = Some(entry.quorum_report().staleness_ms.unwrap_or(u32::MAX));
         let sample = op.sample(if entry.is_absent() { OpResult::Absent } else { OpResult::Found });
         self.report_sample(op, Sample { is_stale, staleness_ms, ..sample }, None);
-        let values = siblings.iter().map(|sibling| (self.fingerprint)(&sibling.value)).collect();
-        self.end(op, Outcome::Read { values, level: entry.quorum_report().into() });
+        self.end(op, Outcome::of_reply(entry.reply(), self.fingerprint));
         Ok(entry)
     }
 

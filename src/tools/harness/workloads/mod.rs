@@ -3,6 +3,7 @@
 pub(crate) mod hot_keys;
 mod registers;
 mod expiring;
+mod fields;
 pub(crate) mod redis;
 pub(crate) mod ycsb;
 pub(crate) mod script;
@@ -12,6 +13,7 @@ pub(crate) mod read_after_write;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::time::Instant;
 
 use tokio::sync::watch;
@@ -42,6 +44,8 @@ pub enum ClientWorkload {
     Registers(&'static str),
     /// Puts values with TTLs on ordinary keys, and reads them before and after they expire.
     Expiring,
+    /// Sets, removes and adds to fields. The clients share the number of their patches.
+    Fields(Arc<AtomicU32>),
     /// Sends commands to the [Redis ports](crate::local::ClusterConfig::has_redis) of a local cluster.
     Redis(RedisKeys),
     /// Reads and writes in the proportions of a YCSB workload.
@@ -59,6 +63,7 @@ pub(crate) enum Builtin {
     HotKeys(hot_keys::Client),
     Registers(&'static str),
     Expiring,
+    Fields(Arc<AtomicU32>),
     Redis(redis::Client),
     Ycsb(ycsb::Client),
     Script(script::Client),
@@ -72,6 +77,7 @@ impl Workload for Builtin {
             Builtin::HotKeys(client) => client.step(worker).await,
             Builtin::Registers(prefix) => registers::step(worker, prefix).await,
             Builtin::Expiring => expiring::step(worker).await,
+            Builtin::Fields(patches) => fields::step(worker, patches).await,
             Builtin::Redis(client) => client.step(worker).await,
             Builtin::Ycsb(client) => client.step(worker).await,
             Builtin::Carts(client) => client.step(worker).await,

@@ -159,7 +159,7 @@ impl Codec for SloopCodec {
         self.writers = Writers::new(self.operation_ids.as_deref().map(OperationIds::next_writers));
         let handshake = Handshake {
             versions: SUPPORTED_VERSIONS,
-            features: Features::PROGRESS,
+            features: Features::CLIENT,
             kind: ConnectionKind::Client,
             core: self.core,
             token: self.token.clone(),
@@ -289,6 +289,7 @@ fn request_error(error: &ServerError) -> RequestError {
         ServerError::ClocksDisagree => "clocks disagree",
         ServerError::LeaseFromFuture { .. } => "lease from the future",
         ServerError::EditRejected(_) => "edit rejected",
+        ServerError::NotFinalized { .. } => "upgrade not finalized",
         ServerError::ResultLost => "result lost",
         ServerError::QuorumNotMet { .. } => "quorum not met",
         ServerError::Overloaded { .. } => "overloaded",

@@ -53,7 +53,7 @@ fn encode_frame(id: u64, response: ClientResponse) -> BytesMut {
 }
 
 fn found(siblings: usize) -> ClientResponse {
-    let sibling = Sibling { dot: DOT, value: Value::default(), written_at: WallTime(1), expires_at: None };
+    let sibling = Sibling { field: None, dot: DOT, value: Value::default(), written_at: WallTime(1), expires_at: None };
     let context = Bytes::from_static(b"seen");
     let result = ReadResult {
         siblings: vec![sibling; siblings],

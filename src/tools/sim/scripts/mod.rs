@@ -14,7 +14,7 @@
 //!                               also: as-program, for a key that starts with =db0/
 //! > put k 1 at replica1         also: as-sibling / in context, ttl=8s, op ID,
 //!                               retry, strict, q=2, ms=50, kib=1024 (pads the value), by ann
-//! > get k at replica2 -> found 1    the reply must contain these words
+//! > get k at replica2 -> found 1    the reply must contain these words; " | " separates alternatives
 //! > delete k at replica1
 //! > list k at replica1          lists the key's partition
 //! > put k 1 at replica1 async   the script does not wait for the reply

@@ -17,6 +17,7 @@ mod drain;
 mod expiry;
 mod failure_detection;
 mod faults;
+mod fields;
 mod full_disks;
 mod health;
 mod hotspots;

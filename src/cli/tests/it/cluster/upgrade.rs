@@ -110,6 +110,8 @@ fn upgrade_and_downgrade_fail_no_request() {
         loaded.cluster.node(0).wait_for_log("upgrade_not_finalized");
     }
     if old_version < ClusterVersion::THIRD {
+        let refusal = loaded.cluster.sloop(0, &["patch", "cart", "--add", "n=1"]).stderr;
+        assert!(refusal.contains("sloop cluster finalize-upgrade"), "{refusal}");
         let reply = loaded.redis(0, "WATCH session");
         assert!(reply.contains("sloop cluster finalize-upgrade"), "{reply}");
     }
@@ -123,14 +125,19 @@ fn upgrade_and_downgrade_fail_no_request() {
         assert_eq!(loaded.redis(index, "ZRANGE scores 0 -1"), "[bob ann]");
         assert_eq!(loaded.redis(index, "HGET session user"), "ann");
         assert_eq!(loaded.redis(index, "WATCH session"), "OK");
+        loaded.cluster.sloop(index, &["patch", "cart", "--set", "apples=2", "--add", "n=1"]).ok();
     }
     let mut cluster = loaded.verify();
+    assert_eq!(cluster.sloop(0, &["get", "cart"]).ok(), "apples=2\nn=4\n");
 
     // The client of the old release still works.
     cluster.local.config.program = old;
     for key in ["old-client", "=old-client"] {
         cluster.sloop(0, &["put", key, "value"]).ok();
         assert_eq!(cluster.sloop(1, &["get", key]).ok().trim_end(), "value");
+    }
+    if old_version < ClusterVersion::THIRD {
+        assert!(cluster.sloop(0, &["get", "cart"]).stderr.contains("upgrade the client"));
     }
 
     cluster.stop(0);

@@ -41,7 +41,7 @@ fn checker_notices_forged_replies() {
         (1..=16).zip([Scenario::Default, Scenario::Linearizable, Scenario::Linearizable].into_iter().cycle())
     {
         let mut rng = SimRng::new(seed);
-        let config = RunConfig { expiring: 500, keys: 60, ..RunConfig::draw(scenario, &mut rng) };
+        let config = RunConfig { expiring: 500, keys: 60, patches: 0, ..RunConfig::draw(scenario, &mut rng) };
         let mut world = World::new(rng.clone(), config, Trace::off());
         simulate(&mut world).unwrap();
         let history = &world.cluster.env.checker.history;

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sloop_checker::{self as checker, Action, OpId, Operation, Options, Replaces, Timeline, Timestamp};
-use sloop_wire::message::{ListKeys, Outcome, Page, ReadResult, Reply, Request, ServerError, WriteMode, WriteResult};
+use sloop_wire::message::{
+    FieldChange, ListKeys, Outcome, Page, Patch, ReadResult, Reply, Request, ServerError, WriteMode, WriteResult,
+};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Instant, Key, OperationId, Value};
 
@@ -124,7 +126,7 @@ impl History {
         let mut result =
             outcome.and_then(|outcome| attempts.on_reply(&operation.action, &calls::plain_outcome(request, outcome)));
         if self.have_clocks_stopped
-            && let Some(checker::Outcome::Read { level, .. }) = &mut result
+            && let Some(checker::Outcome::Read { level, .. } | checker::Outcome::Fields { level, .. }) = &mut result
         {
             level.stale_ms = None;
         }
@@ -222,6 +224,7 @@ impl KeyLog {
         let (value, mode) = match request {
             _ if request.key().is_some_and(Key::is_linearizable) => return Action::Call(calls::request(request)),
             Request::Put(put) => (Some(fingerprint(&put.value)), &put.mode),
+            Request::Patch(patch) => return Action::Patch(describe_patch(patch, ttl_ms(request))),
             Request::Delete(delete) => (None, &delete.mode),
             _ => return Action::Read,
         };
@@ -250,10 +253,7 @@ impl Attempts {
             (_, Ok(Reply::Write(written))) => {
                 Some(checker::Outcome::Written { level: written.quorum.into(), retried: false })
             }
-            (_, Ok(Reply::Read(found))) => {
-                let values = found.siblings.iter().map(|sibling| fingerprint(&sibling.value)).collect();
-                Some(checker::Outcome::Read { values, level: found.quorum.into() })
-            }
+            (_, Ok(Reply::Read(found))) => Some(checker::Outcome::of_reply(found, fingerprint)),
             _ => None,
         }
     }
@@ -268,6 +268,19 @@ fn begin(caller: CallId, now: Instant, action: Action) -> Operation {
         end: Timestamp::NEVER,
         outcome: checker::Outcome::Unknown,
     }
+}
+
+fn describe_patch(patch: &Patch, ttl_ms: Option<u64>) -> checker::Patch {
+    let mut described = checker::Patch { ttl_ms, ..checker::Patch::default() };
+    for (name, change) in &patch.changes {
+        let name = name.to_string();
+        match change {
+            FieldChange::Set(value) => _ = described.set.insert(name, text(value)),
+            FieldChange::Remove => _ = described.remove.insert(name),
+            FieldChange::Add(amount) | FieldChange::SetCount(amount) => _ = described.add.insert(name, *amount),
+        }
+    }
+    described
 }
 
 /// Replaces the padding of a value with its length.

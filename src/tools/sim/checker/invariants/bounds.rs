@@ -87,6 +87,7 @@ fn is_same_request(left: &Request, right: &Request) -> bool {
     match (left, right) {
         (Request::Get(left), Request::Get(right)) => left.key == right.key,
         (Request::Put(left), Request::Put(right)) => left.key == right.key && left.value == right.value,
+        (Request::Patch(left), Request::Patch(right)) => left.key == right.key && left.changes == right.changes,
         (Request::Delete(left), Request::Delete(right)) => left.key == right.key,
         (Request::ListKeys(left), Request::ListKeys(right)) => {
             (left.partition, &left.after) == (right.partition, &right.after)

@@ -151,6 +151,7 @@ pub(super) fn written(dot: Dot, superseded: &[Dot], deduplicated: bool) -> Write
 /// Returns the reply to a read that found `versions` on `r` of three replicas.
 pub(super) fn found(context_key: ContextKey, versions: &[(Dot, &'static str)], r: u8) -> ReadResult {
     let sibling = |(dot, value): &(Dot, &'static str)| Sibling {
+        field: None,
         dot: *dot,
         value: Value::new(*value).unwrap(),
         written_at: WallTime(0),

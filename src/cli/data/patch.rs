@@ -1,0 +1,68 @@
+//! `sloop patch`.
+
+use argh::FromArgs;
+use sloop_client::Client;
+use sloop_wire::quorum::parse_quorum;
+
+use super::run::CommandResult;
+use super::write::write;
+use crate::command::CliError;
+use crate::format::key;
+use crate::options;
+
+/// Set, remove and add to the fields of a key. The changes apply together, and other fields stay as they are.
+#[derive(FromArgs, Debug)]
+#[argh(subcommand, name = "patch", help_triggers("-h", "--help"))]
+pub(crate) struct Patch {
+    /// the key
+    #[argh(positional)]
+    key: String,
+    /// set a field: NAME=VALUE; can be repeated
+    #[argh(option, from_str_fn(parse_set))]
+    set: Vec<(String, String)>,
+    /// remove the field or counter with this name; can be repeated
+    #[argh(option)]
+    remove: Vec<String>,
+    /// add to a counter: NAME=AMOUNT; can be repeated
+    #[argh(option, from_str_fn(parse_add))]
+    add: Vec<(String, i64)>,
+    /// interpret the key as hexadecimal
+    #[argh(switch)]
+    hex: bool,
+    /// time to live of the fields that are set, such as 30m (default: never)
+    #[argh(option)]
+    ttl: Option<String>,
+    /// number of replicas to wait for, or `local` (default: the cluster's W)
+    #[argh(option, from_str_fn(parse_quorum))]
+    quorum: Option<u8>,
+    /// print the result as JSON
+    #[argh(switch)]
+    json: bool,
+}
+
+impl Patch {
+    pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
+        let key = key(&self.key, self.hex)?;
+        if self.set.is_empty() && self.remove.is_empty() && self.add.is_empty() {
+            return Err(CliError::usage("pass at least one of --set NAME=VALUE, --remove NAME and --add NAME=AMOUNT"));
+        }
+        let patch = self.remove.into_iter().fold(sloop_client::Patch::new(), sloop_client::Patch::remove);
+        let patch = self.set.into_iter().fold(patch, |patch, (name, value)| patch.set(name, value));
+        let patch = self.add.into_iter().fold(patch, |patch, (name, amount)| patch.add(name, amount));
+        let mut operation = client.patch(&key, patch).quorum(self.quorum.unwrap_or(0));
+        if let Some(ttl) = self.ttl.filter(|ttl| ttl != "never") {
+            operation = operation.ttl(options::parse_duration_arg("--ttl", &ttl)?);
+        }
+        write(&key, false, operation, self.json).await
+    }
+}
+
+fn parse_set(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+fn parse_add(text: &str) -> Result<(String, i64), String> {
+    let parsed = text.rsplit_once('=').and_then(|(name, amount)| Some((name.to_owned(), amount.parse().ok()?)));
+    parsed.ok_or_else(|| "expected NAME=AMOUNT, with a signed 64-bit integer".to_owned())
+}

@@ -1,0 +1,93 @@
+//! Fields, which the cluster merges by itself (docs/concepts/fields.md).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use sloop_wire::message::{self, FieldChange, Request, WriteResult};
+use sloop_wire::types::{LengthError, Value};
+
+use super::client::Client;
+use super::operation::{Entry, Operation, parse_write};
+
+/// Changes to the fields of a key, for [`Client::patch`]. A name has 1 to 255 bytes, and may occur only once.
+#[derive(Clone, Debug, Default)]
+#[must_use = "pass the patch to `Client::patch`"]
+pub struct Patch {
+    changes: Vec<Result<(Arc<str>, FieldChange), LengthError>>,
+}
+
+impl Patch {
+    /// Creates a patch without changes.
+    pub fn new() -> Patch {
+        Patch::default()
+    }
+
+    /// Sets a field to a value.
+    pub fn set(self, name: impl AsRef<str>, value: impl Into<Bytes>) -> Patch {
+        self.with(name.as_ref(), Value::new(value).map(FieldChange::Set))
+    }
+
+    /// Removes the field and the counter of this name. A concurrent set or add wins.
+    pub fn remove(self, name: impl AsRef<str>) -> Patch {
+        self.with(name.as_ref(), Ok(FieldChange::Remove))
+    }
+
+    /// Adds to a counter, which starts at 0 and wraps around. An acknowledged add counts exactly once, unless its
+    /// result is [`incomplete`](WriteResult::incomplete).
+    pub fn add(self, name: impl AsRef<str>, amount: i64) -> Patch {
+        self.with(name.as_ref(), Ok(FieldChange::Add(amount)))
+    }
+
+    fn with(mut self, name: &str, change: Result<FieldChange, LengthError>) -> Patch {
+        self.changes.push(change.map(|change| (name.into(), change)));
+        self
+    }
+}
+
+impl Client {
+    /// Changes some fields of an ordinary key atomically, and leaves the others alone. It needs no read and no context.
+    /// [`Operation::ttl`] applies to each field that the patch sets.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let node = sloop_testkit::TestNode::start().await?;
+    /// # let client = sloop_client::Client::connect(node.addr()).await?;
+    /// use sloop_client::Patch;
+    ///
+    /// client.patch("device:9", Patch::new().set("state", "on").add("events", 1)).await?;
+    /// let device = client.get("device:9").await?;
+    /// assert_eq!(device.fields()["state"], "on");
+    /// assert_eq!(device.counters()["events"], 1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// It fails with [`ServerError::VersionLimit`](crate::ServerError::VersionLimit) if the key would grow beyond 1,000
+    /// fields or 1 MiB.
+    pub fn patch(&self, key: impl AsRef<[u8]>, patch: Patch) -> Operation<WriteResult> {
+        let request =
+            |key| Ok(Request::Patch(message::Patch::new(key, patch.changes.into_iter().collect::<Result<_, _>>()?)));
+        Operation::new(self, key, request, parse_write)
+    }
+
+    /// Sends a patch with the options that only `sloop load` needs.
+    #[doc(hidden)]
+    pub fn raw_patch(&self, patch: message::Patch) -> Operation<WriteResult> {
+        Operation::new(self, patch.key.clone(), |_| Ok(Request::Patch(patch)), parse_write)
+    }
+}
+
+impl Entry {
+    /// Returns the value of each field. After concurrent sets it is the latest, and [`Entry::siblings`] has them all.
+    pub fn fields(&self) -> BTreeMap<&str, &Bytes> {
+        let values = self.result.latest_fields().into_iter().filter(|(field, _)| !field.is_counter);
+        values.map(|(field, sibling)| (&*field.name, sibling.value.bytes())).collect()
+    }
+
+    /// Returns the count of each counter field.
+    pub fn counters(&self) -> BTreeMap<&str, i64> {
+        self.siblings().iter().filter_map(|sibling| Some((&*sibling.field.as_ref()?.name, sibling.count()?))).collect()
+    }
+}

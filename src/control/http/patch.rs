@@ -1,0 +1,124 @@
+//! Patches of the fields of a key: `PATCH /kv/{key}`.
+
+use std::fmt;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::HeaderMap;
+use serde::de::{Error, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use sloop_wire::limits::MAX_FIELDS;
+use sloop_wire::message::{FieldChange, Patch, Request, ServerError, WriteMode};
+use sloop_wire::types::{Key, Value};
+
+use super::access::AuthorizedRequest;
+use super::request::{self, WriteOptions};
+use super::{ApiError, Result, kv, response};
+
+const FORM: &str = r#"{"set": {"NAME": "TEXT"}, "setBase64": {..}, "remove": ["NAME"], "add": {"NAME": 1}}"#;
+
+/// Changes to at least one field. Each name has 1 to 255 bytes, and may occur only once.
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(super) struct PatchRequest {
+    /// The fields to set, with their values as text.
+    #[cfg_attr(test, schemars(with = "Option<std::collections::BTreeMap<String, String>>"))]
+    set: Option<Members<String>>,
+    /// The fields to set, with their values in base64.
+    #[cfg_attr(test, schemars(with = "Option<std::collections::BTreeMap<String, response::Base64<'static>>>"))]
+    set_base64: Option<Members<String>>,
+    /// The fields and counters to remove.
+    #[cfg_attr(test, schemars(with = "Option<Vec<String>>"))]
+    remove: Option<Names>,
+    /// The counters to add to, with the amounts.
+    #[cfg_attr(test, schemars(with = "Option<std::collections::BTreeMap<String, i64>>"))]
+    add: Option<Members<i64>>,
+    /// Idempotency key: a retry with the same ID and key is deduplicated.
+    #[cfg_attr(test, schemars(length(min = 1, max = 64)))]
+    op_id: Option<String>,
+}
+
+pub(super) async fn patch(
+    AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest,
+    body: Body,
+) -> Result {
+    let key = request::key(&uri, "/kv/")?;
+    requester.access.check_write(&key)?;
+    let options = request::options(&uri, &headers, "w")?;
+    let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
+    let (patch, headers) = response::offload_if_large(body.len(), move || (parse(key, &headers, &body), headers)).await;
+    kv::write(&state, &requester, &headers, Request::Patch(Patch { options, ..patch? })).await
+}
+
+fn parse(key: Key, headers: &HeaderMap, body: &[u8]) -> Result<Patch> {
+    let json: PatchRequest = request::parse_json_object(body, FORM)?;
+    let WriteOptions { mode: WriteMode::Blind, operation } =
+        request::write_options(&key, headers, None, json.op_id.as_deref())?
+    else {
+        return Err(ApiError::malformed("a patch has no context or precondition: omit it"));
+    };
+    let set = |bytes: Vec<u8>| Value::new(bytes).map(FieldChange::Set).map_err(ServerError::from);
+    let mut changes = Vec::new();
+    for (name, text) in json.set.unwrap_or_default().0 {
+        changes.push((name, set(text.into_bytes())?));
+    }
+    for (name, base64) in json.set_base64.unwrap_or_default().0 {
+        changes.push((name, set(request::decode_base64("a value in setBase64", &base64)?)?));
+    }
+    changes.extend(json.remove.unwrap_or_default().0.into_iter().map(|name| (name, FieldChange::Remove)));
+    changes.extend(json.add.unwrap_or_default().0.into_iter().map(|(name, amount)| (name, FieldChange::Add(amount))));
+    Ok(Patch { operation, ..Patch::new(key, changes) })
+}
+
+/// The members of a JSON object. A map would hide a name that occurs twice.
+#[derive(Default)]
+struct Members<T>(Vec<(Arc<str>, T)>);
+
+#[derive(Default)]
+struct Names(Vec<Arc<str>>);
+
+/// Stops early, because a large body of short names would take many times its size in memory.
+fn collect_fields<T, E: Error>(mut next: impl FnMut() -> Result<Option<T>, E>) -> Result<Vec<T>, E> {
+    let fields: Vec<T> = std::iter::from_fn(|| next().transpose()).take(MAX_FIELDS + 1).collect::<Result<_, E>>()?;
+    if fields.len() > MAX_FIELDS {
+        return Err(E::custom(format!("a patch can change at most {MAX_FIELDS} fields")));
+    }
+    Ok(fields)
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Members<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Members(Vec::new()))
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for Members<T> {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self, A::Error> {
+        collect_fields(|| Ok(members.next_entry::<String, T>()?.map(|(name, value)| (name.into(), value)))).map(Members)
+    }
+}
+
+impl<'de> Deserialize<'de> for Names {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(Names::default())
+    }
+}
+
+impl<'de> Visitor<'de> for Names {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an array of names")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut names: A) -> Result<Self, A::Error> {
+        collect_fields(|| Ok(names.next_element::<String>()?.map(Arc::from))).map(Names)
+    }
+}

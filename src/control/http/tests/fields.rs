@@ -1,0 +1,36 @@
+//! Tests `PATCH /kv/{key}`.
+
+use super::*;
+
+#[tokio::test]
+async fn fields_are_plain_json_and_a_repeated_add_counts_once() {
+    let server = TestServer::start(None).await;
+    let first = r#"{"set": {"city": "Tromsø"}, "setBase64": {"raw": "/w=="}, "add": {"n": 2}, "opId": "1"}"#;
+    for body in [first, r#"{"set": null, "add": {"n": 5}}"#, first] {
+        assert_eq!(server.send(Method::PATCH, "/kv/k", &[], body).await.status, StatusCode::OK);
+    }
+    let found = server.get("/kv/k").await.json();
+    let parts = json!([found["fields"], found["fieldsBase64"], found["counters"]]);
+    assert_eq!(parts, json!([{"city": "Tromsø"}, {"raw": "/w=="}, {"n": 7}]));
+    let raw = server.send(Method::GET, "/kv/k", &[("accept", "application/octet-stream")], "").await;
+    raw.assert_error(StatusCode::BAD_REQUEST, "has fields");
+}
+
+#[tokio::test]
+async fn bad_patch_writes_nothing() {
+    let server = TestServer::start(None).await;
+    for (path, body, message) in [
+        ("/kv/k", "{}", "is empty"),
+        ("/kv/k", r#"{"set": {"a": "1", "a": "2"}}"#, "twice"),
+        ("/kv/k", r#"{"set": {"a": "1"}, "remove": ["a"]}"#, "twice"),
+        ("/kv/k", r#"{"set": {"a": "1", "": "1"}}"#, "1 to 255 bytes"),
+        ("/kv/k", r#"{"set": {"a": 1}}"#, "expected a string"),
+        ("/kv/k", r#"{"add": {"a": 1.5}}"#, "expected i64"),
+        ("/kv/=k", r#"{"add": {"a": 1}}"#, "has no fields"),
+    ] {
+        server.send(Method::PATCH, path, &[], body).await.assert_error(StatusCode::BAD_REQUEST, message);
+        let absent = server.get(path).await;
+        assert_eq!(absent.status, StatusCode::NOT_FOUND);
+        assert_eq!(absent.json()["context"], absent.header("x-sloop-context"));
+    }
+}

@@ -1,0 +1,161 @@
+//! Checks a key with fields, by checking each field as an ordinary key.
+//!
+//! For a field, a set is a blind put, and a remove is a blind delete. The adds to a counter are distinct powers of 16,
+//! so the digits of a count tell which adds it contains, and how often. Each add is then a put of a sibling.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sloop_wire::message::{Field, parse_integer};
+use sloop_wire::types::{Key, Value};
+
+use crate::history::{Action, OpId, Operation, Outcome, Patch, Replaces, Timeline};
+use crate::ordinary;
+use crate::violation::{Violation, ViolationKind};
+
+pub(crate) fn check(key: &Key, operations: &[Operation], timeline: &Timeline) -> Vec<Violation> {
+    let mut fields = BTreeSet::from([None]);
+    fields.extend(patches(operations).flat_map(|(_, patch)| patch.writes()).map(|(field, _)| Some(field)));
+    for operation in operations {
+        if let Outcome::Fields { values, .. } = &operation.outcome {
+            fields.extend(values.iter().map(|(field, _)| field.clone()));
+        }
+    }
+    let originals = BTreeMap::from_iter(operations.iter().map(|operation| (operation.id, operation)));
+    let mut violations = check_atomicity(key, operations);
+    for field in fields {
+        for mut violation in ordinary::check(key, &project(field.as_ref(), operations), timeline) {
+            if let Some(Field { name, is_counter }) = &field {
+                violation.message += &format!(", in the {} {name:?}", if *is_counter { "counter" } else { "field" });
+            }
+            violation.operations.iter_mut().for_each(|operation| operation.clone_from(originals[&operation.id]));
+            violations.push(violation);
+        }
+    }
+    violations
+}
+
+fn patches(operations: &[Operation]) -> impl Iterator<Item = (&Operation, &Patch)> {
+    operations.iter().filter_map(|operation| match &operation.action {
+        Action::Patch(patch) => Some((operation, patch)),
+        _ => None,
+    })
+}
+
+/// Returns the history of one field or, for `None`, of the values of puts.
+fn project(field: Option<&Field>, operations: &[Operation]) -> Vec<Operation> {
+    let is_counter = field.is_some_and(|field| field.is_counter);
+    let written_by = |patch: &Patch| patch.writes().find(|(other, _)| Some(other) == field).map(|(_, value)| value);
+    let patch_ids = BTreeSet::from_iter(patches(operations).map(|(operation, _)| operation.id));
+    let resent = patches(operations)
+        .filter(|(operation, _)| !matches!(operation.outcome, Outcome::Written { retried: false, .. }));
+    let resent = BTreeSet::from_iter(resent.filter_map(|(_, patch)| written_by(patch)));
+    let project = |operation: &Operation| {
+        let action = match &operation.action {
+            Action::Patch(patch) if patch.remove.contains(&*field?.name) => {
+                Action::Write { value: None, replaces: Replaces::Current, ttl_ms: None }
+            }
+            Action::Patch(patch) => Action::Write {
+                value: Some(written_by(patch)?),
+                replaces: if is_counter { Replaces::Nothing } else { Replaces::Current },
+                ttl_ms: patch.ttl_ms.filter(|_| !is_counter),
+            },
+            Action::Write { value, replaces, ttl_ms } => {
+                let has_patch_context = matches!(replaces, Replaces::Context(id) if patch_ids.contains(id));
+                let replaces = if has_patch_context { Replaces::Nothing } else { *replaces };
+                Action::Write { value: value.clone().filter(|_| field.is_none()), replaces, ttl_ms: *ttl_ms }
+            }
+            action => action.clone(),
+        };
+        let outcome = match &operation.outcome {
+            // A concurrent add can undo the removal of a counter.
+            Outcome::Written { .. } if is_counter && matches!(action, Action::Write { value: None, .. }) => {
+                Outcome::Unknown
+            }
+            Outcome::Read { level, .. } if field.is_some() => Outcome::Read { values: vec![], level: *level },
+            Outcome::Fields { values, level } => {
+                let values = values.iter().filter(|(other, _)| other.as_ref() == field).map(|(_, value)| value);
+                let mut values: Vec<Value> =
+                    if is_counter { values.flat_map(adds_in).collect() } else { values.cloned().collect() };
+                values.sort();
+                values.dedup_by(|left, right| left == right && resent.contains(left));
+                Outcome::Read { values, level: *level }
+            }
+            // Another field may be the reason.
+            Outcome::Listed { present: true, .. } => return None,
+            outcome => outcome.clone(),
+        };
+        Some(Operation { action, outcome, options: operation.options.clone(), ..*operation })
+    };
+    operations.iter().filter_map(project).collect()
+}
+
+/// Splits a count into its amounts. Anything else is returned as it is, and no client has written that.
+fn adds_in(count: &Value) -> Vec<Value> {
+    let Some(number @ 1..) = parse_integer(count.as_bytes()) else { return vec![count.clone()] };
+    let digits = (0..=Patch::MAX_ADDS).map(|index| 16_i64.pow(index)).map(|amount| (amount, number / amount % 16));
+    digits.flat_map(|(amount, times)| vec![Patch::amount_as_value(amount); times as usize]).collect()
+}
+
+/// Checks that fields which are always set and removed together are read together.
+fn check_atomicity(key: &Key, operations: &[Operation]) -> Vec<Violation> {
+    let mut changes: BTreeMap<&str, Vec<(OpId, bool)>> = BTreeMap::new();
+    let mut writers = BTreeMap::new();
+    for (operation, patch) in patches(operations) {
+        for name in patch.set.keys().chain(&patch.remove) {
+            changes.entry(name).or_default().push((operation.id, patch.remove.contains(name)));
+        }
+        writers.extend(patch.set.iter().map(|(name, value)| ((&**name, value.as_bytes()), (operation, patch))));
+    }
+    let first_alike = BTreeMap::from_iter(changes.iter().map(|(name, changes)| (changes, *name)));
+    let groups = BTreeMap::from_iter(changes.iter().map(|(name, changes)| (*name, first_alike[changes])));
+    let check = |read: &Operation| {
+        let Outcome::Fields { values, .. } = &read.outcome else { return None };
+        let found = values.iter().filter_map(|(field, value)| Some((field.as_ref()?, value.as_bytes())));
+        let found = BTreeSet::from_iter(
+            found.filter(|(field, _)| !field.is_counter).map(|(field, value)| (&*field.name, value)),
+        );
+        found.iter().find_map(|entry @ (name, _)| {
+            let (writer, patch) = writers.get(entry)?;
+            let mut together = patch.set.iter().filter(|(other, _)| groups[other.as_str()] == groups[name]);
+            let (missing, _) = together.find(|(other, value)| !found.contains(&(other.as_str(), value.as_bytes())))?;
+            let message = format!("returns {name:?} from {}, but not {missing:?}", writer.id);
+            Some(Violation::new(key, ViolationKind::FracturedRead, read, [*writer], message))
+        })
+    };
+    operations.iter().filter_map(check).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::jsonl;
+
+    /// Checks two patches and a read that returns `versions`, one after the other.
+    fn verdict(retried: bool, versions: &[(&str, &str, &str)]) -> Vec<&'static str> {
+        let versions = versions.iter().map(|(kind, name, value)| format!(r#"{{"{kind}":"{name}","value":"{value}"}}"#));
+        let text = r#"{"sloop":"history","format":3}
+            {"at":1,"op":[1,1],"begin":"patch","key":"k","patch":{"set":{"a":"1","b":"1","c":"1"},"add":{"n":1}}}
+            {"at":2,"op":[1,1],"end":"written",LEVEL}
+            {"at":3,"op":[1,2],"begin":"patch","key":"k","patch":{"remove":["c"],"add":{"n":16}}}
+            {"at":4,"op":[1,2],"end":"written","retried":RETRIED,LEVEL}
+            {"at":5,"op":[2,1],"begin":"patch","key":"k","patch":{"set":{"a":"2","b":"2"}}}
+            {"at":6,"op":[1,3],"begin":"read","key":"k"}
+            {"at":7,"op":[1,3],"end":"read","versions":[VERSIONS],LEVEL}"#
+            .replace("LEVEL", r#""level":{"n":3,"quorum":2,"replicas":2}"#)
+            .replace("RETRIED", &retried.to_string())
+            .replace("VERSIONS", &Vec::from_iter(versions).join(","));
+        let history = jsonl::read("test", (text + "\n").as_bytes()).unwrap();
+        crate::check(&history).iter().map(|violation| violation.kind.name()).collect()
+    }
+
+    #[test]
+    fn wrong_fields_and_counts_are_violations() {
+        let (a, b, count) = (("field", "a", "1"), ("field", "b", "1"), |count| ("counter", "n", count));
+        assert_eq!(verdict(false, &[a, b, count("17")]), [""; 0]);
+        assert_eq!(verdict(false, &[a, b, count("16")]), ["missed-write"]);
+        assert_eq!(verdict(false, &[a, b, count("33")]), ["phantom-value"]);
+        assert_eq!(verdict(true, &[a, b, count("33")]), [""; 0]);
+        assert_eq!(verdict(false, &[a, b, ("field", "c", "1"), count("17")]), ["resurrected"]);
+        assert_eq!(verdict(false, &[a, ("field", "b", "2"), count("17")]), ["fractured-read"]);
+        assert_eq!(verdict(false, &[]), ["missed-write"; 4]);
+    }
+}

@@ -1,0 +1,82 @@
+"""Runs one phase of the applications in docs/concepts/fields.md, with the Python client and over HTTP.
+
+    applications.py before|during|after ADDRESS,HTTP_ADDRESS...
+
+Each node is in another region. The first region is cut off in the second phase.
+"""
+
+import contextlib
+import json
+import re
+import sys
+from http.client import HTTPConnection
+from pathlib import Path
+from types import SimpleNamespace
+
+ROOT = Path(__file__).resolve().parents[4]
+sys.path.insert(0, str(ROOT / "src/python/src"))
+
+import sloop  # noqa: E402
+
+CODE = re.findall(r"```python\n(def .*?)```", (ROOT / "docs/concepts/fields.md").read_text(), re.DOTALL)[0]
+USERS = 12
+
+
+class HttpClient:
+    def __init__(self, address):
+        self.address = address
+
+    def request(self, method, key, body=None):
+        with contextlib.closing(HTTPConnection(self.address)) as connection:
+            connection.request(method, f"/kv/{key}", body and json.dumps(body))
+            response = connection.getresponse()
+            assert response.status in (200, 404), response.read()
+            return json.load(response)
+
+    def patch(self, key, **changes):
+        self.request("PATCH", key, changes)
+
+    def delete(self, key, context):
+        self.request("DELETE", key, {"context": context.context})
+
+    def get(self, key):
+        found = self.request("GET", key)
+        fields = {name.encode(): text.encode() for name, text in found.get("fields", {}).items()}
+        counters = {name.encode(): count for name, count in found.get("counters", {}).items()}
+        return SimpleNamespace(fields=fields, counters=counters, context=found["context"])
+
+
+def run(phase, clients, user):
+    for region, client in enumerate(clients):
+        exec(CODE, scope := {"client": client})
+        app = SimpleNamespace(**scope)
+        if phase == "before":
+            app.add_to_cart(user, f"old{region}", 1)
+            app.update_profile(user, **{f"field{region}": "old"})
+            app.report(user, "off")
+        elif phase == "during":
+            app.remove_from_cart(user, f"old{region}")
+            app.add_to_cart(user, f"new{region}", 2)
+            app.add_to_cart(user, "mistake", 1)
+            app.remove_from_cart(user, "mistake")
+            app.update_profile(user, **{f"field{region}": "new"})
+            app.report(user, "on")
+            if isinstance(client, sloop.Client):
+                client.update(f"opaque:{user}", lambda _: "value", quorum=1)
+        else:
+            assert app.check_out(user) == ({b"new0": b"2", b"new1": b"2", b"new2": b"2"} if region == 0 else {})
+            assert client.get(f"user:{user}").fields == {b"field0": b"new", b"field1": b"new", b"field2": b"new"}
+            device = client.get(f"device:{user}")
+            assert (device.fields, device.counters) == ({b"state": b"on"}, {b"events": 6}), device
+
+
+def main(phase, *nodes):
+    python = [sloop.Client(node.split(",")[0], routing=False, timeout=30) for node in nodes]
+    http = [HttpClient(node.split(",")[1]) for node in nodes]
+    for user in range(USERS):
+        run(phase, python, f"python{user}")
+        run(phase, http, f"http{user}")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,118 @@
+//! Patches, which change some fields of an ordinary key and leave the others alone (docs/concepts/fields.md).
+
+use std::sync::Arc;
+
+use super::{RequestOptions, ServerError, VersionLimit, WriteMode, malformed, write_digest};
+use crate::limits::{MAX_FIELD_NAME_BYTES, MAX_FIELDS, MAX_FIELDS_BYTES};
+use crate::types::{Key, OperationId, Value};
+
+/// Identifies a field of a key. A counter and a value with the same name are different fields.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Field {
+    /// From 1 to [`MAX_FIELD_NAME_BYTES`] bytes.
+    pub name: Arc<str>,
+    /// Whether the field is a counter. Replies have its count as decimal text.
+    pub is_counter: bool,
+}
+
+/// What a patch does to one field.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FieldChange {
+    /// Replaces the field's value.
+    Set(Value),
+    /// Removes both the value and the counter of this name.
+    Remove,
+    /// Adds to the counter, which starts at 0 and wraps around.
+    Add(i64),
+    /// Sets the counter, apart from concurrent adds. Unlike an add, this is idempotent, which keeps a restore exact.
+    SetCount(i64),
+}
+
+/// Change some fields of a key atomically.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Patch {
+    /// An ordinary key.
+    pub key: Key,
+    /// From 1 to [`MAX_FIELDS`] changes in any order, each with a different name.
+    pub changes: Vec<(Arc<str>, FieldChange)>,
+    /// Lifts the key's limits, as [`WriteMode::RestoredSibling`] does. It needs the `admin` permission.
+    pub is_restore: bool,
+    /// The client's id for this patch, by which a retry is recognized.
+    pub operation: Option<OperationId>,
+    /// The expiry applies to each field that the patch sets.
+    pub options: RequestOptions,
+}
+
+impl FieldChange {
+    /// Returns the size of the value or count in bytes.
+    pub fn bytes(&self) -> usize {
+        match self {
+            FieldChange::Set(value) => value.len(),
+            FieldChange::Remove => 0,
+            FieldChange::Add(_) | FieldChange::SetCount(_) => size_of::<i64>(),
+        }
+    }
+}
+
+impl Patch {
+    /// Creates a patch with the cluster's default options.
+    pub fn new(key: Key, changes: Vec<(Arc<str>, FieldChange)>) -> Patch {
+        Patch { key, changes, is_restore: false, operation: None, options: RequestOptions::default() }
+    }
+
+    /// Whether the patch adds to a counter, so that it must not be applied twice.
+    pub fn adds(&self) -> bool {
+        self.changes.iter().any(|(_, change)| matches!(change, FieldChange::Add(_)))
+    }
+
+    /// Whether the patch removes a field.
+    pub fn removes(&self) -> bool {
+        self.changes.iter().any(|(_, change)| *change == FieldChange::Remove)
+    }
+
+    /// Returns the total size of the names, values and counts in bytes.
+    pub fn bytes(&self) -> usize {
+        self.changes.iter().map(|(name, change)| name.len() + change.bytes()).sum()
+    }
+
+    /// Hashes the changes and the expiry, as [`write_digest`] does for a put. The order of the changes does not matter,
+    /// because a retry may serialize a map differently.
+    pub fn digest(&self) -> u64 {
+        let digests = self.changes.iter().map(|(name, change)| {
+            let (tag, argument) = match change {
+                FieldChange::Set(value) => (0, write_digest(Some(value), &WriteMode::Blind, self.options.expiry)),
+                FieldChange::Remove => (1, 0),
+                FieldChange::Add(amount) => (2, amount.cast_unsigned()),
+                FieldChange::SetCount(count) => (3, count.cast_unsigned()),
+            };
+            seahash::hash([seahash::hash(name.as_bytes()), tag, argument].map(u64::to_le_bytes).as_flattened())
+        });
+        digests.fold(0, u64::wrapping_add)
+    }
+
+    pub(super) fn validate(&self) -> Result<(), ServerError> {
+        if self.changes.is_empty() {
+            return Err(malformed("the patch is empty: set, remove or add to at least one field"));
+        }
+        if self.changes.len() > MAX_FIELDS {
+            return Err(VersionLimit::Fields { fields: self.changes.len(), max: MAX_FIELDS }.into());
+        }
+        let mut names = Vec::from_iter(self.changes.iter().map(|(name, _)| &**name));
+        if let Some(name) = names.iter().find(|name| !(1..=MAX_FIELD_NAME_BYTES).contains(&name.len())) {
+            let bytes = name.len();
+            return Err(malformed(format!("a field name must have 1 to {MAX_FIELD_NAME_BYTES} bytes, not {bytes}")));
+        }
+        names.sort_unstable();
+        if let Some([name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) {
+            return Err(malformed(format!("the patch names the field {name:?} twice: change each field only once")));
+        }
+        if self.bytes() > MAX_FIELDS_BYTES {
+            return Err(VersionLimit::FieldBytes { bytes: self.bytes(), max: MAX_FIELDS_BYTES }.into());
+        }
+        let sets = self.changes.iter().any(|(_, change)| matches!(change, FieldChange::Set(_)));
+        if self.options.expiry.is_some() && !sets {
+            return Err(malformed("the patch has an expiry but sets no field, and counters never expire: omit it"));
+        }
+        Ok(())
+    }
+}

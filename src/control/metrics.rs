@@ -509,6 +509,8 @@ mod tests {
             compacted_bytes: 5,
             stall_time: Duration::from_secs(6),
             write_pressure: 70,
+            filter_bytes: 8,
+            pinned_filter_bytes: 9,
         };
         let value = |name: &str| sloop_admin_api::metrics::Metrics::new(metrics.render(0)).get(name).unwrap();
         let exported = async {
@@ -528,8 +530,10 @@ mod tests {
             "sloop_compaction_written_bytes_total",
             "sloop_flush_stall_seconds_total",
             "sloop_compaction_backpressure",
+            "sloop_lsm_filter_bytes",
+            "sloop_lsm_filter_memory_bytes",
         ];
-        assert_eq!(names.map(value), [1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 0.7]);
+        assert_eq!(names.map(value), [1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 0.7, 8.0, 9.0]);
     }
 
     /// Returns the metric names that occur in a text.

@@ -1,7 +1,8 @@
 //! Proves that a key is absent without blocking, so that the first write of a key needs no reader thread.
 //!
 //! fjall has no read that stops at its block cache, and its list of tables is locked during fsyncs. Each keyspace
-//! therefore has a second list, with only the metadata needed to find a key's Bloom filter blocks in that cache.
+//! therefore has a second list, which finds a key's Bloom filter blocks in that cache, and pins as many as its budget
+//! allows. ScyllaDB also keeps its filters in memory up to a limit (scylladb#17771).
 //!
 //! Invariant: when an ingestion returns, the list covers its tables. A merge adds no keys, so a list from before it is
 //! still correct.
@@ -20,16 +21,19 @@ pub(super) type KeyspaceFilters = Arc<RwLock<Option<TableFilters>>>;
 #[derive(Clone)]
 pub struct BloomFilters {
     map: TreeMap,
+    /// The memory for the pinned filters of each tree, in bytes.
+    tree_budget: u64,
     /// The filters of each tree's current keyspace, indexed by [`TreeId`].
     trees: Arc<[RwLock<KeyspaceFilters>]>,
 }
 
 impl BloomFilters {
-    pub(super) fn new(map: TreeMap) -> BloomFilters {
-        BloomFilters { map, trees: map.ids().map(|_| RwLock::default()).collect() }
+    pub(super) fn new(map: TreeMap, budget: u64) -> BloomFilters {
+        let tree_budget = budget / u64::from(map.count);
+        BloomFilters { map, tree_budget, trees: map.ids().map(|_| RwLock::default()).collect() }
     }
 
-    /// Returns whether the filters in the block cache prove that the store lacks a key. It never waits for the disk. If
+    /// Returns whether the filters in memory prove that the store lacks a key. It never waits for the disk. If
     /// a filter is not cached, it returns false, and reading the key then caches the filter.
     pub fn excludes(&self, key: &PartitionKey) -> bool {
         let Ok(keyspace) = self.trees[self.map.tree_of(key.partition).index()].try_read() else { return false };
@@ -51,11 +55,17 @@ impl Lsm {
 }
 
 impl Tree {
+    /// Returns the size of the tree's filters, and that of the pinned ones, in bytes.
+    pub(super) fn filter_bytes(&self) -> (u64, u64) {
+        let filters = self.generation.filters.read().unwrap_or_else(PoisonError::into_inner);
+        filters.as_ref().map(TableFilters::bytes).unwrap_or_default()
+    }
+
     /// Updates the filters of this handle's keyspace after its tables have changed.
     pub(super) fn update_filters(&self) {
         // The tables are listed under the lock, so that an older list cannot replace a newer one.
         let mut filters = self.generation.filters.write().unwrap_or_else(PoisonError::into_inner);
-        *filters = Some(TableFilters::read(&self.data, filters.take()));
+        *filters = Some(TableFilters::read(&self.data, filters.take(), self.lsm.filters.tree_budget));
     }
 }
 
@@ -119,15 +129,37 @@ mod tests {
     #[test]
     fn filters_that_are_not_cached_prove_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let lsm = Lsm::open(dir.path(), TreeMap::SINGLE, 0).unwrap();
+        let lsm = Lsm::open(dir.path(), TreeMap::SINGLE, 0, 0).unwrap();
         put(&lsm, 0..1_000);
         assert!(reads_of_absent_keys(&lsm) > ABSENT.len() * 9 / 10);
         assert!((0..1_000).all(|n| !lsm.filters().excludes(&nth_key(n))));
     }
 
     #[test]
+    fn reads_pin_the_filters_of_merged_tables_within_the_budget() {
+        for budget in [0, 1 << 20] {
+            let dir = tempfile::tempdir().unwrap();
+            let lsm = Lsm::open(dir.path(), TreeMap::SINGLE, 512 * 1024, budget).unwrap();
+            put(&lsm, 0..8_000);
+            merge_level_0(&lsm);
+            reads_of_absent_keys(&lsm);
+            let stats = lsm.stats();
+            assert_eq!(stats.pinned_filter_bytes, stats.filter_bytes.min(budget));
+            assert!(stats.filter_bytes > 5_000);
+        }
+    }
+
+    #[test]
     fn stored_keys_are_never_excluded() {
-        let (dir, mut lsm) = new_lsm();
+        for budget in [0, 1_000, u64::MAX] {
+            check_stored_keys(budget);
+        }
+    }
+
+    fn check_stored_keys(budget: u64) {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Lsm::open(dir.path(), TreeMap::SINGLE, 1024 * 1024, budget).unwrap();
+        let mut lsm = open();
         let mut stored = BTreeSet::new();
         for (step, random) in random_bytes(0, 24).into_iter().enumerate() {
             let start = usize::from(random) * 4;
@@ -149,7 +181,7 @@ mod tests {
                 }
                 6 => {
                     lsm.close().unwrap();
-                    lsm = open(&dir).unwrap();
+                    lsm = open();
                 }
                 _ => {
                     put(&lsm, keys.clone());
@@ -159,6 +191,7 @@ mod tests {
             // This also caches the filters, without which no key would be excluded.
             let reads = reads_of_absent_keys(&lsm);
             assert!(reads < 50, "step {step}: {reads} reads");
+            assert!(lsm.stats().pinned_filter_bytes <= budget, "step {step}");
             let found = (0..2_100).filter(|n| lsm.get(&nth_key(*n)).unwrap().is_some());
             assert_eq!(BTreeSet::from_iter(found), stored, "step {step}");
             assert_eq!(stored.iter().find(|n| lsm.filters().excludes(&nth_key(**n))), None, "step {step}");

@@ -113,7 +113,7 @@ mod tests {
     const MAP: TreeMap = TreeMap { count: 4, salt: 7 };
 
     fn open(dir: &TempDir) -> Result<Lsm, LsmError> {
-        Lsm::open(dir.path(), MAP, 1024 * 1024)
+        Lsm::open(dir.path(), MAP, 1024 * 1024, u64::MAX)
     }
 
     fn stored_key(n: u64) -> PartitionKey {

@@ -47,7 +47,7 @@ pub(super) struct Merged {
     pub(super) output_bytes: u64,
 }
 
-/// Locates the Bloom filters of a keyspace's tables in the block cache. It keeps no files open.
+/// The Bloom filters of a keyspace's tables, which are pinned or in the block cache. It keeps no files open.
 pub(super) struct TableFilters {
     cache: Arc<Cache>,
     tree: TreeId,
@@ -57,7 +57,9 @@ pub(super) struct TableFilters {
 struct TableFilter {
     id: TableId,
     keys: KeyRange,
-    is_in_level_0: bool,
+    bytes: u64,
+    /// Whether the filter fits into the budget.
+    may_pin: bool,
     /// The blocks of the filter, or none if the table has no index of them or it cannot be read. The index is decoded
     /// once, because every new key searches it.
     partitions: Box<[FilterPartition]>,
@@ -66,30 +68,35 @@ struct TableFilter {
 struct FilterPartition {
     last_key: Box<[u8]>,
     offset: BlockOffset,
-    /// Nearly every lookup checks all tables of level 0, so their blocks are pinned once they have been cached, as with
-    /// RocksDB's `pin_l0_filter_and_index_blocks_in_cache`.
+    /// Set once a read has cached the block, so neither a start nor a merge has to load filters.
     pinned: OnceLock<FilterBlock>,
 }
 
 impl TableFilters {
-    /// Lists the current tables, and reads the filter indexes that `previous` lacks.
-    pub(super) fn read(data: &Keyspace, previous: Option<TableFilters>) -> TableFilters {
+    /// Lists the current tables, and reads the filter indexes that `previous` lacks. Up to `budget` bytes of filters
+    /// may be pinned, newest first: every lookup checks all runs, and the newest are the smallest.
+    pub(super) fn read(data: &Keyspace, previous: Option<TableFilters>, budget: u64) -> TableFilters {
         let previous = previous.into_iter().flat_map(|previous| previous.runs).flatten();
         let readable = previous.filter(|table| !table.partitions.is_empty());
-        let mut known: BTreeMap<_, _> = readable.map(|table| ((table.id, table.is_in_level_0), table)).collect();
+        let mut known: BTreeMap<_, _> = readable.map(|table| (table.id, table)).collect();
         let mut runs = Vec::new();
-        for (level, level_runs) in data.tree.current_version().iter_levels().enumerate() {
-            for run in level_runs.iter() {
-                let tables = run.iter().map(|table| {
-                    known.remove(&(table.id(), level == 0)).unwrap_or_else(|| TableFilter {
-                        id: table.id(),
-                        keys: table.metadata.key_range.clone(),
-                        is_in_level_0: level == 0,
-                        partitions: read_filter_index(table).unwrap_or_default(),
-                    })
+        let mut total_bytes = 0;
+        for run in data.tree.current_version().iter_levels().flat_map(|level| level.iter()) {
+            let tables = run.iter().map(|table| {
+                let mut filter = known.remove(&table.id()).unwrap_or_else(|| TableFilter {
+                    id: table.id(),
+                    keys: table.metadata.key_range.clone(),
+                    bytes: table.filter_size().into(),
+                    may_pin: false,
+                    partitions: read_filter_index(table).unwrap_or_default(),
                 });
-                runs.push(tables.collect());
-            }
+                total_bytes += filter.bytes;
+                if filter.may_pin && total_bytes > budget {
+                    filter.partitions.iter_mut().for_each(|partition| drop(partition.pinned.take()));
+                }
+                TableFilter { may_pin: total_bytes <= budget, ..filter }
+            });
+            runs.push(tables.collect());
         }
         TableFilters { cache: Arc::clone(&data.tree.tree_config().cache), tree: data.tree.id(), runs }
     }
@@ -98,7 +105,7 @@ impl TableFilters {
     pub(super) fn excludes(&self, key: &[u8]) -> bool {
         let hash = BloomBuilder::get_hash(key);
         // A key that exists but is not in memory is most likely in the oldest run.
-        self.tables_of(key).rev().all(|table| self.table_excludes(table, key, hash))
+        self.tables_of(key).rev().all(|table| self.may_contain(table, key, hash) == Some(false))
     }
 
     /// Returns the tables whose range contains a key, newest first.
@@ -107,16 +114,26 @@ impl TableFilters {
         next.filter(|table| **table.keys.min() <= *key)
     }
 
-    fn table_excludes(&self, table: &TableFilter, key: &[u8], hash: u64) -> bool {
+    /// Returns whether a table's filter has the key, or `None` if its block is not in memory.
+    fn may_contain(&self, table: &TableFilter, key: &[u8], hash: u64) -> Option<bool> {
         let index = table.partitions.partition_point(|partition| *partition.last_key < *key);
-        let Some(partition) = table.partitions.get(index) else { return false };
-        let lacks_key = |block: &FilterBlock| matches!(block.maybe_contains_hash(hash), Ok(false));
+        let partition = table.partitions.get(index)?;
         if let Some(block) = partition.pinned.get() {
-            return lacks_key(block);
+            return block.maybe_contains_hash(hash).ok();
         }
-        let Some(block) = self.cache.get_block((self.tree, table.id).into(), partition.offset) else { return false };
-        let block = FilterBlock::new(block);
-        lacks_key(if table.is_in_level_0 { partition.pinned.get_or_init(|| block) } else { &block })
+        let block = FilterBlock::new(self.cache.get_block((self.tree, table.id).into(), partition.offset)?);
+        let block = if table.may_pin { partition.pinned.get_or_init(|| block) } else { &block };
+        block.maybe_contains_hash(hash).ok()
+    }
+
+    /// Returns the size of all filters, and that of their pinned blocks, in bytes.
+    pub(super) fn bytes(&self) -> (u64, u64) {
+        let tables = || self.runs.iter().flatten();
+        let pinned = tables().filter(|table| table.may_pin).map(|table| {
+            let blocks = table.partitions.iter().filter(|partition| partition.pinned.get().is_some()).count();
+            table.bytes * blocks as u64 / table.partitions.len().max(1) as u64
+        });
+        (tables().map(|table| table.bytes).sum(), pinned.sum())
     }
 }
 
@@ -179,21 +196,34 @@ pub(super) fn remove_files(data: &Keyspace) -> fjall::Result<()> {
 }
 
 impl Tree {
-    /// Reads a value like `Keyspace::get`, but first rules out tables of level 0 by their pinned filters, which is
-    /// several times as fast as asking the tables. All writes are ingested, so fjall's memtable is empty.
+    /// Returns what the filters in memory say about a key, for each table whose range contains it.
+    fn check_filters(&self, key: &[u8], hash: u64) -> Vec<(TableId, bool)> {
+        let filters = self.generation.filters.try_read();
+        let Ok(Some(filters)) = filters.as_deref() else { return Vec::new() };
+        filters.tables_of(key).filter_map(|table| Some((table.id, filters.may_contain(table, key, hash)?))).collect()
+    }
+
+    /// Reads a value like `Keyspace::get`, but asks the filters in memory, which the tables would load again. All
+    /// writes are ingested, so fjall's memtable is empty.
     pub(super) fn read_value(&self, key: &[u8]) -> fjall::Result<Option<Slice>> {
         let hash = BloomBuilder::get_hash(key);
-        let mut excluded = Vec::new();
-        if let Ok(filters) = self.generation.filters.try_read()
-            && let Some(filters) = &*filters
-        {
-            let level_0 = filters.tables_of(key).take_while(|table| table.is_in_level_0);
-            excluded.extend(level_0.filter(|table| filters.table_excludes(table, key, hash)).map(|table| table.id));
-        }
+        let verdicts = self.check_filters(key, hash);
         let version = self.data.tree.current_version();
-        let tables = version.iter_levels().flat_map(|level| level.iter()).filter_map(|run| run.get_for_key(key));
-        for table in tables.filter(|table| !excluded.contains(&table.id())) {
-            let Some(entry) = table.get(key, SeqNo::MAX, hash)? else { continue };
+        for table in version.iter_levels().flat_map(|level| level.iter()).filter_map(|run| run.get_for_key(key)) {
+            let entry = match verdicts.iter().find(|(id, _)| *id == table.id()) {
+                Some((_, false)) => None,
+                Some((_, true)) => {
+                    let next = table.range(Slice::from(key)..).next().transpose()?;
+                    next.filter(|entry| *entry.key.user_key == *key)
+                }
+                None => {
+                    let entry = table.get(key, SeqNo::MAX, hash)?;
+                    // This pins the block that the table has loaded, before the cache evicts it.
+                    self.check_filters(key, hash);
+                    entry
+                }
+            };
+            let Some(entry) = entry else { continue };
             return match entry.key.value_type {
                 ValueType::Value => Ok(Some(entry.value)),
                 ValueType::Tombstone | ValueType::WeakTombstone => Ok(None),

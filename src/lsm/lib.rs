@@ -99,13 +99,14 @@ struct TreeSlot {
 }
 
 impl Lsm {
-    /// Opens or creates a store with the trees of `map`, which share a block cache of `cache_bytes`. A missing tree is
-    /// replaced with an empty one, so the caller must check [`Lsm::incomplete_trees`].
+    /// Opens or creates a store with the trees of `map`, which share a block cache of `cache_bytes`, and pin up to
+    /// `filter_bytes` of Bloom filters. A missing tree is replaced with an empty one, so the caller must check
+    /// [`Lsm::incomplete_trees`].
     ///
     /// # Errors
     /// Fails if a file is corrupt or unreadable (see [`move_unopenable_trees`]), or if another process has the store
     /// open.
-    pub fn open(path: &Path, map: TreeMap, cache_bytes: u64) -> Result<Lsm, LsmError> {
+    pub fn open(path: &Path, map: TreeMap, cache_bytes: u64, filter_bytes: u64) -> Result<Lsm, LsmError> {
         for dir in manifest::keyspace_dirs(path)? {
             manifest::verify(&dir)?;
         }
@@ -124,7 +125,7 @@ impl Lsm {
             database,
             map,
             slots,
-            filters: BloomFilters::new(map),
+            filters: BloomFilters::new(map, filter_bytes),
             incomplete: Arc::default(),
             positions: Arc::default(),
             failed_flush_bytes: Arc::default(),

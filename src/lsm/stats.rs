@@ -16,6 +16,10 @@ pub struct LsmStats {
     pub debt_bytes: u64,
     /// Total size of the tables and blob files, in bytes.
     pub bytes_on_disk: u64,
+    /// Total size of the Bloom filters, in bytes.
+    pub filter_bytes: u64,
+    /// The part of them that is pinned in memory.
+    pub pinned_filter_bytes: u64,
     /// Total size of the keys and values that flushes have written, in bytes.
     pub flushed_bytes: u64,
     /// Total size of the tables and blob files that compaction has written, in bytes.
@@ -79,7 +83,10 @@ impl Lsm {
     /// Returns the store's statistics. It reads no files, but may wait for the fsync of a manifest.
     pub fn stats(&self) -> LsmStats {
         let levels: Vec<_> = self.trees().map(|tree| tree.levels()).collect();
+        let filters: Vec<_> = self.trees().map(|tree| tree.filter_bytes()).collect();
         LsmStats {
+            filter_bytes: filters.iter().map(|(all, _)| all).sum(),
+            pinned_filter_bytes: filters.iter().map(|(_, pinned)| pinned).sum(),
             level_0_tables: levels.iter().map(|levels| levels.level_0_tables).max().unwrap_or(0),
             debt_bytes: levels.iter().map(Levels::debt_bytes).sum(),
             bytes_on_disk: self.size().bytes_on_disk,

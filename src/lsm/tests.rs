@@ -13,7 +13,7 @@ use super::options::MIN_BLOB_BYTES;
 use super::*;
 
 pub(super) fn open(dir: &TempDir) -> Result<Lsm, LsmError> {
-    Lsm::open(dir.path(), TreeMap::SINGLE, 1024 * 1024)
+    Lsm::open(dir.path(), TreeMap::SINGLE, 1024 * 1024, u64::MAX)
 }
 
 /// Creates an empty tree, and returns it with its directory.

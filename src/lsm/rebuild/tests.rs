@@ -193,7 +193,7 @@ fn repeated_and_abandoned_rebuilds_survive_restarts() {
 #[test]
 fn unopenable_tree_is_replaced_and_stays_incomplete() {
     let (dir, kept) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let open = || Lsm::open(dir.path(), TreeMap { count: 2, salt: 0 }, 1024 * 1024);
+    let open = || Lsm::open(dir.path(), TreeMap { count: 2, salt: 0 }, 1024 * 1024, u64::MAX);
     let lsm = open().unwrap();
     let expected = entries(100, 10, 1);
     write(&lsm, &expected);

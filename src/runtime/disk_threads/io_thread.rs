@@ -325,7 +325,7 @@ mod tests {
     use crate::fixtures::TIMEOUT;
 
     fn start(dir: &std::path::Path) -> (IoThreads, flume::Receiver<IoCompletion>) {
-        let lsm = Lsm::open(dir, sloop_store::TreeMap::SINGLE, 1024 * 1024).unwrap();
+        let lsm = Lsm::open(dir, sloop_store::TreeMap::SINGLE, 1024 * 1024, u64::MAX).unwrap();
         let (done, completions) = flume::unbounded();
         let on_completion = Box::new(move |completion| drop(done.send(completion)));
         let (maintenance, _) = flume::unbounded();

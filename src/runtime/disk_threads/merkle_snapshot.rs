@@ -54,7 +54,7 @@ mod tests {
     #[test]
     fn stored_trees_match_a_full_scan() {
         let (dir, ring) = (tempfile::tempdir().unwrap(), Ring::new(16));
-        let lsm = Lsm::open(dir.path(), sloop_store::TreeMap::SINGLE, 1024 * 1024).unwrap();
+        let lsm = Lsm::open(dir.path(), sloop_store::TreeMap::SINGLE, 1024 * 1024, u64::MAX).unwrap();
         let entries =
             (1..300).map(|i| (PartitionKey::of(ring, &Key::new(format!("key {i}")).unwrap()), versions(i, 1)));
         lsm.write_flush(&fixtures::flush(ring, entries)).unwrap();

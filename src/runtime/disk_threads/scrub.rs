@@ -236,7 +236,7 @@ mod tests {
     #[test]
     fn periodic_scrub_is_paced_and_manual_is_not() {
         let dir = tempfile::tempdir().unwrap();
-        let lsm = Lsm::open(dir.path(), sloop_store::TreeMap::SINGLE, 1024 * 1024).unwrap();
+        let lsm = Lsm::open(dir.path(), sloop_store::TreeMap::SINGLE, 1024 * 1024, u64::MAX).unwrap();
         let mut scrub = Scrub::new(Instant(0), Some(WEEK), 7);
         let times = steps(&mut scrub, &lsm, true);
         let last = times.last().unwrap().since(Instant(0));

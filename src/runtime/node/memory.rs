@@ -64,6 +64,8 @@ pub struct MemoryBudget {
     pub cache_bytes: u64,
     /// Size of fjall's block cache, for the whole node.
     pub block_cache_bytes: u64,
+    /// Maximum size of the pinned Bloom filters, for the whole node. They displace cached keys.
+    pub filter_bytes: u64,
     /// Maximum memory of the requests in flight, apart from their large values.
     pub max_request_bytes: usize,
     /// Maximum size of the responses buffered for slow clients.
@@ -88,7 +90,7 @@ pub struct InsufficientMemory {
 impl MemoryBudget {
     /// Divides `bytes`, less a fixed 16 MiB, among `cores` workers: 55% for memtables and cached keys (including up to
     /// 40% for unflushed data), up to 20% for fjall's block cache, 10% each for requests and responses, and 5% for
-    /// deduplication. Connections, hints and the allocator take what they need from the cached keys.
+    /// deduplication. Bloom filters, connections, hints and the allocator take what they need from the cached keys.
     ///
     /// # Errors
     /// If there is less than [`MIN_BYTES_PER_CORE`] for each worker.
@@ -98,6 +100,7 @@ impl MemoryBudget {
             return Err(InsufficientMemory { given: bytes, needed, cores });
         }
         let resident_bytes = bytes / 10 * 9;
+        let filter_bytes = bytes / 3;
         let bytes = bytes - FIXED_BYTES;
         let per_core = bytes / u64::from(cores);
         let max_memtable_bytes = per_core * 2 / 5;
@@ -109,6 +112,7 @@ impl MemoryBudget {
             max_queue_bytes: flush_bytes.min(MAX_QUEUE_BYTES),
             cache_bytes: per_core * 55 / 100,
             block_cache_bytes: (bytes - LARGE_VALUE_BYTES) / 5,
+            filter_bytes,
             max_request_bytes: (per_core / 10).min(MAX_REQUEST_BYTES) as usize,
             max_response_bytes: per_core / 10,
             max_dedup_operations: (per_core / 20 / OPERATION_BYTES).min(MAX_DEDUP_OPERATIONS) as u32,

@@ -16,7 +16,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 fn new_lsm() -> (TempDir, Lsm) {
     let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), TreeMap { count: 2, salt: 1 }, 1024 * 1024).unwrap();
+    let lsm = Lsm::open(dir.path(), TreeMap { count: 2, salt: 1 }, 1024 * 1024, u64::MAX).unwrap();
     (dir, lsm)
 }
 

@@ -15,11 +15,12 @@ use sloop_wire::ring::{Partition, Ring};
 use crate::data_dir::DataDir;
 use crate::data_dir::corruption::{Corruption, new_kept_tree_path};
 use crate::node::config::StartError;
+use crate::node::memory::MemoryBudget;
 
 /// Opens the store. A tree that cannot be opened is moved aside, and replaced with an empty one.
-pub(super) fn open_store(data_dir: &DataDir, cache_bytes: u64) -> Result<Lsm, StartError> {
+pub(super) fn open_store(data_dir: &DataDir, memory: &MemoryBudget) -> Result<Lsm, StartError> {
     let path = data_dir.lsm_dir();
-    let open = || Lsm::open(&path, data_dir.tree_map(), cache_bytes);
+    let open = || Lsm::open(&path, data_dir.tree_map(), memory.block_cache_bytes, memory.filter_bytes);
     let destination = || new_kept_tree_path(data_dir.path()).map_err(StartError::from);
     match open() {
         Err(error) if error.is_corruption() && move_unopenable_trees(&path, destination)? => Ok(open()?),

@@ -57,7 +57,7 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     data_dir.mark_first_boot(config.cores)?;
     let ballast = Ballast::new(data_dir.ballast_path(), data_dir.wal_dir(), config.cores);
     let is_short_of_space = ballast.release_for_recovery();
-    let lsm = open_store(&data_dir, memory.block_cache_bytes)?;
+    let lsm = open_store(&data_dir, memory)?;
     let ring = Ring::new(data_dir.identity.partitions);
     let (flushed, mut scan) = find_unflushed(&data_dir, &lsm)?;
     if let Some(cause) = scan.mismatch {

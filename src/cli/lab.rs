@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
 use sloop_lab::experiment::{BUILTIN, Builtin, Experiment, Parsed, closest_name};
-use sloop_lab::results::{AssertionResult, REPORT, check_assertions, date};
-use sloop_lab::runner::RunOptions;
+use sloop_lab::results::{AssertionResult, REPORT, Section, check_assertions, date};
+use sloop_lab::runner::{ExperimentResult, RunOptions};
 use sloop_lab::{results, runner};
 use sloop_wire::handshake::Token;
 
@@ -16,6 +16,8 @@ use super::command::{CliError, CommandOutput, block_on, print_stderr, print_stdo
 use super::format::table;
 use super::options::{ClientArgs, first_address, token};
 use super::signals::until_signal;
+
+const STOPPED: &str = "stopped early, so this experiment has no results";
 
 /// Run experiments on clusters of real processes. Each experiment checks its assertions and writes a report with plots.
 #[derive(FromArgs, Debug)]
@@ -34,7 +36,7 @@ enum Subcommand {
     Compare(Compare),
 }
 
-/// Run an experiment, or all built-in ones.
+/// Run experiments and write one report. "all" runs the built-in ones, except for the long soak.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "run", help_triggers("-h", "--help"))]
 struct Run {
@@ -130,17 +132,63 @@ struct PlannedExperiment {
     text: String,
 }
 
+impl PlannedExperiment {
+    /// Runs the experiment until it ends or a signal arrives. After an error, only its metrics remain.
+    fn run(&self, options: &RunOptions) -> Result<ExperimentResult, CliError> {
+        let directory = &options.directory;
+        fs::create_dir_all(directory).map_err(CliError::for_path(directory))?;
+        let progress = |line: &str| print_stderr(&format!("{}: {line}", self.name));
+        let result = block_on(until_signal(runner::run(&self.experiment, options, &progress), STOPPED));
+        let metrics = directory.join(runner::METRICS);
+        if result.is_err() && metrics.exists() {
+            progress(&format!("the metrics collected so far are in {}", metrics.display()));
+        } else if result.is_err() {
+            // Cleaning up is best effort.
+            let _ = fs::remove_dir_all(directory);
+        }
+        result
+    }
+}
+
 impl Run {
     fn run(self) -> Result<CommandOutput, CliError> {
         let planned = self.plan_all()?;
-        let addresses = self.addresses()?;
-        let mut failed = vec![];
-        for experiment in &planned {
-            for assertion in self.run_one(experiment, &addresses)? {
-                if !assertion.passed {
-                    failed.push(format!("{}: {}", experiment.name, assertion.description));
+        let options = self.run_options(if let [only] = &planned[..] { &only.name } else { &self.name })?;
+        let is_single = planned.len() == 1;
+        let unfinished =
+            |planned: &PlannedExperiment, reason: &str| Section::unfinished(&planned.experiment.title, reason);
+        let mut sections = Vec::from_iter(planned.iter().map(|planned| unfinished(planned, "It has not been run.")));
+        let report = options.directory.join(REPORT);
+        let (mut failed, mut errors) = (vec![], vec![]);
+        for (index, one @ PlannedExperiment { name, experiment, text }) in planned.iter().enumerate() {
+            let directory = if is_single { options.directory.clone() } else { options.directory.join(name) };
+            print_stderr(&format!("[{}/{}] {name}: {}", index + 1, planned.len(), experiment.title));
+            let outcome = one.run(&RunOptions { directory: directory.clone(), ..options.clone() });
+            let is_stopped = outcome.as_ref().is_err_and(|error| error.message == STOPPED);
+            sections[index] = match outcome {
+                Ok(result) => {
+                    let assertions = check_assertions(&result);
+                    let failures = assertions.iter().filter(|assertion| !assertion.passed);
+                    failed.extend(failures.map(|assertion| format!("{name}: {}", assertion.description)));
+                    print_stdout(&self.describe(name, &result, &assertions, &report).0)?;
+                    results::write(&result, &assertions, text, env!("BUILD_COMMIT"), &directory)?
                 }
+                Err(error) if is_single => return Err(error),
+                Err(CliError { message, .. }) => {
+                    errors.push(format!("{name}: {message}"));
+                    unfinished(one, &message)
+                }
+            };
+            results::write_report(&sections, &options.directory)?;
+            if is_stopped {
+                break;
             }
+        }
+        if !self.json {
+            print_stdout(format!("report {}\n", report.display()).as_bytes())?;
+        }
+        if !errors.is_empty() {
+            return Err(CliError::failure(errors.join("\n")));
         }
         if !failed.is_empty() {
             return Err(CliError::negative(format!("assertions failed: {}", failed.join("; "))));
@@ -151,8 +199,8 @@ impl Run {
     /// Parses all selected experiments, so that errors surface before the first one starts.
     fn plan_all(&self) -> Result<Vec<PlannedExperiment>, CliError> {
         if self.name == "all" {
-            // The soak test would leave millions of keys in an existing cluster.
-            let wanted = BUILTIN.iter().filter(|builtin| self.addr.is_none() || builtin.name != "soak");
+            // The long soak takes 45 minutes, and even the short one would litter an existing cluster.
+            let wanted = BUILTIN.iter().filter(|builtin| (self.quick && self.addr.is_none()) || builtin.name != "soak");
             return wanted.map(|builtin| Ok(self.plan(builtin.name, builtin.parse()?))).collect();
         }
         let path = Path::new(&self.name);
@@ -196,54 +244,34 @@ impl Run {
         ClientArgs { addr: self.addr.clone(), token: self.token.clone(), tls_ca: None, deadline: None }
     }
 
-    /// Runs one experiment, and prints its result.
-    fn run_one(
-        &self,
-        PlannedExperiment { name, experiment, text }: &PlannedExperiment,
-        addresses: &[SocketAddr],
-    ) -> Result<Vec<AssertionResult>, CliError> {
-        let (tls, token) = match addresses {
+    fn run_options(&self, name: &str) -> Result<RunOptions, CliError> {
+        let addresses = self.addresses()?;
+        let (tls, token) = match addresses[..] {
             [] => (None, String::new()),
             _ => (self.client_args().client_tls()?, token(self.token.clone())?.unwrap_or_default()),
         };
         let token = Token::new(token).map_err(CliError::usage)?;
         let directory = self.create_results_directory(name)?;
-        let options = RunOptions {
-            program: std::env::current_exe()?,
-            directory: directory.clone(),
-            addresses: addresses.to_vec(),
-            tls,
-            token,
-        };
-        print_stderr(&format!("{name}: {}", experiment.title));
-        let progress = |line: &str| print_stderr(&format!("{name}: {line}"));
-        let work = runner::run(experiment, &options, &progress);
-        let result = block_on(until_signal(work, "stopped early: there is no report"));
-        let metrics = directory.join(runner::METRICS);
-        if result.is_err() && metrics.exists() {
-            print_stderr(&format!("{name}: the metrics collected so far are in {}", metrics.display()));
-        } else if result.is_err() {
-            // Cleaning up is best effort.
-            let _ = fs::remove_dir_all(&directory);
-        }
-        let result = result?;
-        let assertions = check_assertions(&result);
-        results::write(&result, &assertions, text, env!("BUILD_COMMIT"), &directory)?;
-        let report = directory.join(REPORT);
-        let output = if self.json {
+        Ok(RunOptions { program: std::env::current_exe()?, directory, addresses, tls, token })
+    }
+
+    fn describe(
+        &self,
+        name: &str,
+        result: &ExperimentResult,
+        assertions: &[AssertionResult],
+        report: &Path,
+    ) -> CommandOutput {
+        if self.json {
             let assertions: Vec<Json> = assertions.iter().map(assertion_json).collect();
-            CommandOutput::json(&json!({ "experiment": name, "assertions": assertions, "report": report }))
-        } else {
-            let mut output = CommandOutput::default();
-            output.line(&format!("{name} ({} s)", result.elapsed.as_secs()));
-            for AssertionResult { description, passed, detail } in &assertions {
-                output.line(&format!("  {}  {description}. {detail}", if *passed { "pass" } else { "FAIL" }));
-            }
-            output.line(&format!("  report {}", report.display()));
-            output
-        };
-        print_stdout(&output.0)?;
-        Ok(assertions)
+            return CommandOutput::json(&json!({ "experiment": name, "assertions": assertions, "report": report }));
+        }
+        let mut output = CommandOutput::default();
+        output.line(&format!("{name} ({} s)", result.elapsed.as_secs()));
+        for AssertionResult { description, passed, detail } in assertions {
+            output.line(&format!("  {}  {description}. {detail}", if *passed { "pass" } else { "FAIL" }));
+        }
+        output
     }
 
     /// Creates a new, timestamped directory for the results.

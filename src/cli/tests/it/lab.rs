@@ -192,3 +192,14 @@ fn list_show_and_error_messages() {
     }
     assert!(!dir.path().join("results").exists(), "no experiment has started");
 }
+
+#[test]
+#[ignore = "slow"]
+fn failing_experiments_stop_no_others_and_share_one_report() {
+    let dir = work_dir();
+    // Nothing listens on port 1, so every experiment fails.
+    let output = lab(dir.path(), &["run", "all", "--quick", "--addr", "127.0.0.1:1"]);
+    assert!(output.code != Some(0) && output.stderr.contains("[9/9]"), "{output:?}");
+    let report = fs::read_to_string(result(dir.path()).join("report.html")).unwrap();
+    assert!(report.contains("0 of 9 passed") && !report.contains("has not been run"));
+}

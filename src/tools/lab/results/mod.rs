@@ -13,7 +13,7 @@ use std::path::Path;
 use std::{fs, io};
 
 pub use self::assertions::{AssertionResult, check_assertions};
-pub use self::report::date;
+pub use self::report::{Section, date};
 use self::tables::Table;
 pub use self::tables::compare;
 use crate::experiment::{Dimension, Filter, Plot, PlotKind};
@@ -37,17 +37,19 @@ pub enum ResultsError {
 struct RenderedFigure {
     /// The file name, without an extension.
     name: String,
+    title: String,
     svg: String,
 }
 
-/// Writes all results into a directory. `text` is the TOML text of the experiment.
+/// Writes the tables and plots of an experiment into a directory, and returns its section of the report. `text` is the
+/// TOML text of the experiment.
 pub fn write(
     result: &ExperimentResult,
     assertions: &[AssertionResult],
     text: &str,
     commit: &str,
     directory: &Path,
-) -> Result<(), ResultsError> {
+) -> Result<Section, ResultsError> {
     fs::write(directory.join("experiment.toml"), text)?;
     let machine = report::machine(result, commit);
     let lines: String = machine.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
@@ -56,9 +58,19 @@ pub fn write(
     let summary = Table::summary(result);
     summary.write(&directory.join(SUMMARY))?;
     let figures = draw(result, directory)?;
-    let page = report::html(result, assertions, &summary, &machine, &figures, text).map_err(io::Error::other)?;
-    fs::write(directory.join(REPORT), page)?;
-    Ok(())
+    let html = report::html(result, assertions, &summary, &machine, &figures, text).map_err(io::Error::other)?;
+    Ok(Section {
+        title: result.experiment.title.clone(),
+        verdict: report::headline(assertions),
+        passed: assertions.iter().all(|assertion| assertion.passed),
+        plots: figures.into_iter().map(|figure| (figure.name, figure.title)).collect(),
+        html,
+    })
+}
+
+/// Writes a report with these sections into a directory.
+pub fn write_report(sections: &[Section], directory: &Path) -> Result<(), ResultsError> {
+    Ok(fs::write(directory.join(REPORT), report::page(sections).map_err(io::Error::other)?)?)
 }
 
 /// Draws the plots of the experiment, or the default plots if it has none.
@@ -71,7 +83,7 @@ fn draw(result: &ExperimentResult, directory: &Path) -> Result<Vec<RenderedFigur
         let svg = figure.svg()?;
         fs::write(directory.join(format!("{name}.svg")), &svg)?;
         fs::write(directory.join(format!("{name}.png")), figure.png()?)?;
-        figures.push(RenderedFigure { name, svg });
+        figures.push(RenderedFigure { name, title: figure.title, svg });
     }
     Ok(figures)
 }

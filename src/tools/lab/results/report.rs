@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
 use super::tables::Table;
-use super::{AssertionResult, RenderedFigure};
+use super::{AssertionResult, RenderedFigure, file_name};
 use crate::plot::{Colour, REGULAR, SEMI_BOLD};
 use crate::runner::ExperimentResult;
 
@@ -17,6 +17,62 @@ const STYLE: &str = include_str!("report.css");
 /// Maximum number of violations in the report. `sloop check` finds all of them.
 const MAX_VIOLATIONS: usize = 10;
 
+/// The part of a report that covers one experiment.
+pub struct Section {
+    pub(super) title: String,
+    pub(super) verdict: String,
+    pub(super) passed: bool,
+    /// The id and the title of each plot.
+    pub(super) plots: Vec<(String, String)>,
+    pub(super) html: String,
+}
+
+impl Section {
+    /// Stands for an experiment that has no results, and gives the reason.
+    pub fn unfinished(title: &str, reason: &str) -> Section {
+        let html = format!("<pre>{}</pre>", escape_html(reason));
+        let verdict = "No results".to_owned();
+        Section { title: title.to_owned(), verdict, passed: false, plots: vec![], html }
+    }
+}
+
+/// Renders the whole report. Several sections get an index of their verdicts and plots.
+pub(super) fn page(sections: &[Section]) -> Result<String, std::fmt::Error> {
+    let title = if let [only] = sections { escape_html(&only.title) } else { "sloop's experiments".to_owned() };
+    let mut page = format!(
+        "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
+         <meta name=\"viewport\" content=\"width=device-width\">\n<title>{title}</title>\n\
+         <style>\n{}{STYLE}{}</style>\n<main>\n",
+        fonts(),
+        dark_mode_css()
+    );
+    if sections.len() > 1 {
+        let passed = sections.iter().filter(|section| section.passed).count();
+        writeln!(page, "<h1>{title}</h1>\n<h2>{passed} of {} passed</h2>\n<ul class=\"assertions\">", sections.len())?;
+        for Section { title, verdict, passed, plots, .. } in sections {
+            let name = file_name(title);
+            let (class, icon) = class_and_icon(*passed);
+            write!(page, "<li class=\"{class}\"><b>{icon} <a href=\"#about-{name}\">{}</a></b>", escape_html(title))?;
+            writeln!(page, " {verdict}.")?;
+            for (id, title) in plots {
+                writeln!(page, "<a class=\"plot\" href=\"#{id}\">{}</a>", escape_html(title))?;
+            }
+            writeln!(page, "</li>")?;
+        }
+        writeln!(page, "</ul>")?;
+    }
+    for Section { title, html, .. } in sections {
+        let name = file_name(title);
+        writeln!(page, "<section id=\"about-{name}\">\n<h1>{}</h1>\n{html}</section>", escape_html(title))?;
+    }
+    Ok(page + "</main>\n</html>\n")
+}
+
+fn class_and_icon(passed: bool) -> (&'static str, char) {
+    if passed { ("passed", '\u{2713}') } else { ("failed", '\u{2717}') }
+}
+
+/// Renders the results of one experiment.
 pub(super) fn html(
     result: &ExperimentResult,
     assertions: &[AssertionResult],
@@ -25,19 +81,10 @@ pub(super) fn html(
     figures: &[RenderedFigure],
     text: &str,
 ) -> Result<String, std::fmt::Error> {
-    let title = escape_html(&result.experiment.title);
-    let mut page = format!(
-        "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
-         <meta name=\"viewport\" content=\"width=device-width\">\n<title>{title}</title>\n\
-         <style>\n{}{STYLE}{}</style>\n\
-         <main>\n<h1>{title}</h1>\n<p>{}</p>\n",
-        fonts(),
-        dark_mode_css(),
-        escape_html(&result.experiment.about)
-    );
+    let mut page = format!("<p>{}</p>\n", escape_html(&result.experiment.about));
     writeln!(page, "<h2>{}</h2>\n<ul class=\"assertions\">", headline(assertions))?;
     for AssertionResult { description, passed, detail } in assertions {
-        let (class, icon) = if *passed { ("passed", "\u{2713}") } else { ("failed", "\u{2717}") };
+        let (class, icon) = class_and_icon(*passed);
         let [description, detail] = [description, detail].map(|text| escape_html(text));
         writeln!(page, "<li class=\"{class}\"><b>{icon} {description}</b><br>{detail}</li>")?;
     }
@@ -51,9 +98,10 @@ pub(super) fn html(
         let proof = "<p><code>sloop check history-1.jsonl</code> lists the operations that prove them.</p>";
         writeln!(page, "</pre>\n{proof}")?;
     }
-    for RenderedFigure { name, svg } in figures {
+    for RenderedFigure { name, svg, .. } in figures {
         writeln!(page, "<figure id=\"{name}\">\n{svg}\n</figure>")?;
     }
+    writeln!(page, "<details>\n<summary>All measurements, the machine and the definition</summary>")?;
     writeln!(page, "<h2>All cases</h2>\n<div class=\"wide\"><table>\n<tr>")?;
     for name in &summary.header {
         write!(page, "<th>{}</th>", escape_html(name))?;
@@ -70,11 +118,11 @@ pub(super) fn html(
     for (name, value) in machine {
         writeln!(page, "<tr><td>{name}</td><td>{}</td></tr>", escape_html(value))?;
     }
-    writeln!(page, "</table>\n<h2>Experiment</h2>\n<pre>{}</pre>\n</main>\n</html>", escape_html(text))?;
+    writeln!(page, "</table>\n<h2>Experiment</h2>\n<pre>{}</pre>\n</details>", escape_html(text))?;
     Ok(page)
 }
 
-fn headline(assertions: &[AssertionResult]) -> String {
+pub(super) fn headline(assertions: &[AssertionResult]) -> String {
     match assertions.iter().filter(|assertion| !assertion.passed).count() {
         0 => "All assertions passed".to_owned(),
         1 => "One assertion failed".to_owned(),

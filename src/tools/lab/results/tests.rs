@@ -296,7 +296,8 @@ fn results_are_written_and_can_be_compared() {
     let result = synthetic_result("");
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
-    write(&result, &check_assertions(&result), EXPERIMENT, "test", directory).unwrap();
+    let section = write(&result, &check_assertions(&result), EXPERIMENT, "test", directory).unwrap();
+    write_report(&[section], directory).unwrap();
 
     let report = fs::read_to_string(directory.join(REPORT)).unwrap();
     assert_eq!(report.matches("<svg ").count(), 2);

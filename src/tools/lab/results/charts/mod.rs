@@ -54,6 +54,8 @@ fn series_name(dimension: Dimension, value: String) -> String {
     match (dimension, value.as_str()) {
         (Dimension::Sac | Dimension::Hints, "true") => format!("with {}", dimension.label()),
         (Dimension::Sac | Dimension::Hints, "false") => format!("without {}", dimension.label()),
+        (Dimension::Repairs, "urgency") => "with RAAE".to_owned(),
+        (Dimension::Repairs, "fifo") => "without RAAE (oldest first)".to_owned(),
         _ => value,
     }
 }

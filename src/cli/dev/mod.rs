@@ -8,6 +8,8 @@ mod logs;
 
 use std::net::SocketAddr;
 use std::process::ExitStatus;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -39,7 +41,10 @@ impl Dev {
         let Plan { cluster, lost_members, token } = plan;
         std::fs::create_dir_all(&cluster.config.dir).map_err(CliError::for_path(&cluster.config.dir))?;
         let next_progress = Instant::now() + PROGRESS_INTERVAL;
-        block_on(DevCluster { cluster, token, log_forwarders: JoinSet::new(), next_progress }.run(&lost_members))
+        block_on(
+            DevCluster { cluster, token, log_forwarders: JoinSet::new(), is_stopping: Arc::default(), next_progress }
+                .run(&lost_members),
+        )
     }
 }
 
@@ -52,6 +57,7 @@ struct DevCluster {
     cluster: LocalCluster,
     token: Option<String>,
     log_forwarders: JoinSet<()>,
+    is_stopping: Arc<AtomicBool>,
     /// When to print the next message about what startup is waiting for.
     next_progress: Instant,
 }
@@ -113,7 +119,12 @@ impl DevCluster {
         for &index in indexes {
             let log = self.cluster.start(index)?.take_stderr().expect("the node has no log file");
             let name = format!("{:<width$}", self.cluster.nodes[index].name);
-            self.log_forwarders.spawn(logs::forward(index, name, ChildStderr::from_std(log)?));
+            self.log_forwarders.spawn(logs::forward(
+                index,
+                name,
+                ChildStderr::from_std(log)?,
+                Arc::clone(&self.is_stopping),
+            ));
         }
         Ok(())
     }
@@ -186,6 +197,7 @@ impl DevCluster {
 
     /// Shuts all nodes down. Another signal kills them.
     async fn shut_down(mut self, mut signals: StopSignals) -> Result<CommandOutput, CliError> {
+        self.is_stopping.store(true, Ordering::Relaxed);
         for process in self.processes() {
             process.close_stdin();
         }

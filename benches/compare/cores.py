@@ -101,15 +101,14 @@ def start_clusters(workspace, options, count, cores):
 
 
 class Load:
-    """The commands that put load on one cluster."""
+    """The commands that put load on one cluster. Each core gets its own generators, as a cluster of one core does."""
 
     def __init__(self, options, nodes, cores, script):
         self.nodes, self.script, self.keys = nodes, script, KEYS_PER_CORE * cores
-        self.connections = CONNECTIONS_PER_CORE * cores
-        self.threads = max(1, min(cores, len(LOAD_CPUS) // NODES))
+        self.cores = cores
         self.bench = [options.bench or options.sloop, "bench", "--keys", self.keys, "--value-size", VALUE_BYTES]
         self.bench += ["--addr", ",".join(f"{node.ip}:{node.port}" for node in nodes)]
-        self.bench += ["--connections", NODES * self.connections, "--threads", max(1, min(cores, len(LOAD_CPUS) // 2))]
+        self.bench += ["--connections", NODES * CONNECTIONS_PER_CORE, "--threads", 1]
 
     def preloads(self, ports):
         """Yields the commands that write the keys of these ports."""
@@ -121,19 +120,21 @@ class Load:
 
     def redis(self, node, command, count):
         words = ["redis-benchmark", "-h", node.ip, "-p", node.port + 2, "-t", command, "-n", count, "-q"]
-        words += ["--threads", self.threads] if self.threads > 1 else []
-        return [*words, "-c", self.connections, "-r", self.keys, "-d", VALUE_BYTES]
+        return [*words, "-c", CONNECTIONS_PER_CORE, "-r", self.keys, "-d", VALUE_BYTES]
 
     def commands(self, port, operation):
         """Returns commands that run until they are stopped."""
+        return [command for seed in range(self.cores) for command in self.generators(port, operation, seed)]
+
+    def generators(self, port, operation, seed):
         is_write = operation == "writes"
         if port == "binary":
-            return [[*self.bench, "--workload", "put" if is_write else "get", "--duration", "1h"]]
+            return [[*self.bench, "--workload", "put" if is_write else "get", "--duration", "1h", "--seed", seed]]
         if port == "Redis":
             return [self.redis(node, "set" if is_write else "get", 2_000_000_000) for node in self.nodes]
-        wrk = ["wrk", "-t", self.threads, "-c", self.connections, "-d", "1h", "-s", self.script]
+        wrk = ["wrk", "-t", 1, "-c", CONNECTIONS_PER_CORE, "-d", "1h", "-s", self.script]
         arguments = ["--", "PUT" if is_write else "GET", self.keys]
-        return [[*wrk, f"http://{node.ip}:{node.port + 1}", *arguments, node.port] for node in self.nodes]
+        return [[*wrk, f"http://{node.ip}:{node.port + 1}", *arguments, node.port + seed] for node in self.nodes]
 
 
 def count_operations(node):

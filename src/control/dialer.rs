@@ -336,7 +336,7 @@ mod tests {
                 vec![member(("node-a", cores_a), addresses[0]), member(("node-b", cores_b), addresses[1])];
             members.sort_unstable_by_key(|member| member.node);
             Arc::new(View {
-                version: ClusterVersion::FIRST,
+                version: ClusterVersion::PREVIOUS,
                 me: NodeId::from_name(me),
                 epoch: 1,
                 layout: Arc::new(layout),

@@ -69,6 +69,9 @@ impl ClusterVersion {
     /// mark on a request that is forwarded a second time.
     pub const THIRD: ClusterVersion = ClusterVersion(3);
 
+    /// The version of the previous release, below which this build runs in no cluster. It still reads older data.
+    pub const PREVIOUS: ClusterVersion = ClusterVersion::SECOND;
+
     /// The newest version that this build supports.
     pub const LATEST: ClusterVersion = ClusterVersion::THIRD;
 

@@ -8,7 +8,7 @@ use crate::database::{Database, Pattern, put_scan, too_long};
 use crate::error::{Error, quote};
 use crate::format::{Format, Gather};
 use crate::parser::{Args, Parsed, Parser, keyword};
-use crate::program::{Tag, not_finalized};
+use crate::program::Tag;
 use crate::query::Query;
 use crate::reply::{OK, Protocol, put_array, put_bulk, put_bulk_or_null, put_integer, put_map, put_time};
 use crate::scripts::{ScriptCache, parse_eval};
@@ -82,8 +82,6 @@ pub struct Client {
     pub db: Database,
     /// The [tenant](Program::tenant) of its programs.
     pub tenant: u64,
-    /// Whether the cluster version is at least 2. Until then, it creates only values and programs that 0.1.0 decodes.
-    pub has_second_version: bool,
     id: u64,
     name: Option<Box<[u8]>>,
 }
@@ -91,7 +89,7 @@ pub struct Client {
 impl Client {
     /// Creates the state of a new connection. `id` is what CLIENT ID and HELLO report.
     pub fn new(id: u64) -> Client {
-        Client { has_second_version: true, id, ..Client::default() }
+        Client { id, ..Client::default() }
     }
 
     /// Checks a command before a MULTI queues it. `now` is the cluster time.
@@ -100,7 +98,7 @@ impl Client {
     /// Those of [`CommandId::check`], or a rejection that does not depend on the key's value. Redis reports other
     /// invalid arguments only when the command runs.
     pub fn check_queued(&self, id: CommandId, args: Args, now: WallTime) -> Result<(), Error> {
-        self.check(id, &args)?;
+        id.check(&args)?;
         let translated = Client { name: None, ..*self }.command(id, args.clone(), now);
         let checked = translated.and_then(|command| match command {
             Command::Query(_, query) => query.reply(&mut BytesMut::new(), self.protocol, None),
@@ -111,12 +109,6 @@ impl Client {
         checked.or_else(|error| if error.is_unsupported() || error == Error::NO_SCRIPT { Err(error) } else { Ok(()) })
     }
 
-    #[inline]
-    fn check(&self, id: CommandId, args: &Args) -> Result<(), Error> {
-        id.check(args)?;
-        if !self.has_second_version && id.needs_second_version() { Err(not_finalized(id)) } else { Ok(()) }
-    }
-
     /// Translates a command, and applies it if it only changes the connection's settings. `now` is the cluster time.
     /// The caller must have verified the command's [`credentials`], and replaced any EVALSHA of a known script.
     ///
@@ -124,7 +116,7 @@ impl Client {
     /// The reply to a command that is unsupported or has invalid arguments. The connection remains usable.
     #[inline]
     pub fn command(&mut self, id: CommandId, mut args: Args, now: WallTime) -> Result<Command, Error> {
-        self.check(id, &args)?;
+        id.check(&args)?;
         let whole = args.clone();
         args.next();
         match id.kind() {
@@ -159,7 +151,7 @@ impl Client {
     }
 
     fn program(&self, key: Key, effect: ProgramEffect, command: Args) -> Edit {
-        let tag = Tag { protocol: self.protocol, db: self.has_second_version.then_some(self.db) };
+        let tag = Tag { protocol: self.protocol, db: self.db };
         let program = Program { code: tag.encode(command), effect, tenant: self.tenant };
         Edit::new(key, Change::Program(Box::new(program)))
     }

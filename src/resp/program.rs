@@ -1,10 +1,5 @@
 //! Runs Redis commands at a key's proposer. The code of a program is a tag of one byte, followed by the command.
-//!
-//! ```text
-//! cluster version 1: tag = protocol version
-//! cluster version 2: tag = 16 * protocol version + database
-//! ```
-//! The tag decides which commands a program may use, so the proposer's own view of the cluster version does not matter.
+//! The tag is 16 times the protocol version, plus the database.
 
 use std::time::Duration;
 
@@ -31,8 +26,7 @@ use crate::{hashes, sorted_sets, strings};
 #[derive(Clone, Copy)]
 pub(crate) struct Tag {
     pub(crate) protocol: Protocol,
-    /// `None` in cluster version 1.
-    pub(crate) db: Option<Database>,
+    pub(crate) db: Database,
 }
 
 impl Tag {
@@ -40,25 +34,17 @@ impl Tag {
     pub(crate) fn encode(self, command: Args) -> Bytes {
         let protocol = self.protocol as u8;
         let mut code = BytesMut::with_capacity(command.encoded().len() + 32);
-        code.extend_from_slice(&[self.db.map_or(protocol, |db| 16 * protocol + db.number())]);
+        code.extend_from_slice(&[16 * protocol + self.db.number()]);
         put_bulks(&mut code, command);
         code.freeze()
     }
 
     fn decode(code: &[u8]) -> Option<(Tag, Args<'_>)> {
         let (&tag, command) = code.split_first()?;
-        let (protocol, db) = if tag < 16 { (tag, None) } else { (tag / 16, Database::new((tag % 16).into())) };
+        let (protocol, db) = (tag / 16, Database::new((tag % 16).into())?);
         let protocol = [Protocol::Resp2, Protocol::Resp3].into_iter().find(|known| *known as u8 == protocol)?;
         Some((Tag { protocol, db }, Args::parse(command)?))
     }
-}
-
-/// Rejects a command that needs cluster version 2.
-pub(crate) fn not_finalized(id: CommandId) -> Error {
-    Error::unsupported(format!(
-        "{} needs cluster version 2, so upgrade all nodes and run `sloop cluster finalize-upgrade`",
-        id.name().to_uppercase()
-    ))
 }
 
 /// Runs the programs that [`Client::command`](crate::Client::command) creates. It has the Lua VM of one core,
@@ -105,7 +91,7 @@ impl ProgramRunner {
     /// # Errors
     /// The error reply of a program that has failed.
     pub fn run(&mut self, program: &Program, now: WallTime, apply: &mut ApplyRequest) -> Result<Option<Value>, Value> {
-        let result = Run { runner: self, program, now, apply, key: None, db: None }.start();
+        let result = Run { runner: self, program, now, apply, key: None, db: Database::default() }.start();
         self.last_error = result.as_ref().err().cloned();
         result.map_err(|error| {
             let mut out = BytesMut::new();
@@ -126,8 +112,8 @@ struct Run<'a, 'b> {
     apply: &'a mut ApplyRequest<'b>,
     /// The key that commands may use. It is only compared with theirs, so all are in the default database.
     key: Option<Key>,
-    /// The client's database, if the program is of cluster version 2.
-    db: Option<Database>,
+    /// The client's database.
+    db: Database,
 }
 
 impl Run<'_, '_> {
@@ -197,9 +183,6 @@ impl Run<'_, '_> {
         if id.is_supported() && id.check(&args).is_err() {
             return Err(Error::new("ERR Wrong number of args calling Redis command from script"));
         }
-        if self.db.is_none() && (id.needs_second_version() || id.name() == "select") {
-            return Err(not_finalized(id));
-        }
         if id.is_write() && self.program.effect == ProgramEffect::Read && self.key.is_some() {
             return Err(Error::new("ERR Write commands are not allowed from read-only scripts."));
         }
@@ -227,7 +210,7 @@ impl Run<'_, '_> {
                 self.rewrite(out, protocol, id.name(), value_type, args).inspect_err(|_| out.clear())?;
             }
             _ if id.name() == "select" => {
-                if Some(Database::parse(args.required()?)?) != self.db {
+                if Database::parse(args.required()?)? != self.db {
                     return Err(Error::unsupported("a script can select only the database of its connection"));
                 }
                 out.extend_from_slice(OK);

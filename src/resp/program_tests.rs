@@ -31,35 +31,12 @@ fn run(client: &mut Client, stored: &mut Option<Value>, command: &[&str]) -> Str
 
 #[test]
 fn programs_match_golden_bytes() {
-    for (has_second_version, protocol, db, tag) in [
-        (false, Protocol::Resp2, 0, 0x02),
-        (false, Protocol::Resp3, 15, 0x03),
-        (true, Protocol::Resp2, 0, 0x20),
-        (true, Protocol::Resp3, 15, 0x3f),
-    ] {
+    for (protocol, db, tag) in [(Protocol::Resp2, 0, 0x20), (Protocol::Resp3, 15, 0x3f)] {
         let client = &mut Client::new(1);
-        (client.has_second_version, client.protocol, client.db) =
-            (has_second_version, protocol, Database::new(db).unwrap());
+        (client.protocol, client.db) = (protocol, Database::new(db).unwrap());
         let golden = Bytes::from([&[tag][..], b"*3\r\n$4\r\nHDEL\r\n$1\r\nk\r\n$1\r\nf\r\n"].concat());
         assert_eq!(program(client, &["HDEL", "k", "f"]).unwrap().code, golden);
         assert_eq!(run(client, &mut None, &["HDEL", "k", "f"]), ":0");
-    }
-}
-
-#[test]
-fn new_commands_wait_for_the_second_version() {
-    let is_advice = |reply: &str| reply.contains("UNSUPPORTED ") && reply.contains("sloop cluster finalize-upgrade");
-    for line in
-        ["ZADD k 1 a", "ZCARD k", "APPEND k a", "INCRBYFLOAT k 1", "HINCRBYFLOAT k f 1", "HSTRLEN k f", "SELECT 0"]
-    {
-        let (client, stored) = (&mut Client::new(1), &mut None);
-        let command: Vec<_> = line.split(' ').collect();
-        let script = [&["EVAL", "redis.pcall(unpack(ARGV)) return 7", "1", "k"], &command[..]].concat();
-        client.has_second_version = false;
-        assert!(line == "SELECT 0" || is_advice(&program(client, &command).unwrap_err().to_string()), "{line}");
-        assert!(is_advice(&run(client, stored, &script)) && stored.is_none(), "{line}");
-        client.has_second_version = true;
-        assert_eq!(run(client, stored, &script), ":7", "{line}");
     }
 }
 

@@ -219,14 +219,6 @@ impl CommandId {
         }
     }
 
-    /// Whether the command came with cluster version 2.
-    pub(crate) fn needs_second_version(self) -> bool {
-        matches!(
-            self.kind(),
-            Kind::Query(ValueType::SortedSet) | Kind::Rewrite(ValueType::SortedSet | ValueType::String)
-        ) || matches!(self.name(), "hincrbyfloat" | "hstrlen" | "substr")
-    }
-
     /// Whether the command runs or manages scripts.
     #[inline]
     pub fn is_script(self) -> bool {

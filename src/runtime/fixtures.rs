@@ -222,7 +222,7 @@ pub(super) fn view(others: &[(&str, SocketAddr, ShardMap)]) -> Arc<View> {
     let layout_node = LayoutNode { id: NodeId::from_name("node-a"), data_dir_id: 1, zone: "a".into(), weight: 1 };
     let layout = Arc::new(Layout::bootstrap(ring().partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, layout_node));
     Arc::new(View {
-        version: ClusterVersion::FIRST,
+        version: ClusterVersion::PREVIOUS,
         me: NodeId::from_name("node-a"),
         epoch: 1,
         layout,

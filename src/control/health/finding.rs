@@ -52,7 +52,6 @@ impl Kind {
     pub(super) const LAYOUT_OUTDATED: Kind = Kind("layout_outdated", Warning, &[Goal::NoTransfers, Goal::Converged]);
     pub(super) const CLOCK_SKEW: Kind = Kind("clock_skew", Warning, &[]);
     pub(super) const CERTIFICATE_EXPIRING: Kind = Kind("certificate_expiring", Warning, &[]);
-    pub(super) const UPGRADE_NOT_FINALIZED: Kind = Kind("upgrade_not_finalized", Warning, &[]);
     pub(super) const OUT_OF_SYNC: Kind = Kind("out_of_sync", Warning, UNCONVERGED);
 
     pub(super) const STARTING: Kind = Kind("starting", Info, DEGRADED);

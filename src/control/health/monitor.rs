@@ -4,13 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use sloop_admin_api::health::Finding;
 use sloop_replication::ring::View;
 use sloop_wire::timeouts::LINK_CHECK_INTERVAL;
 use tokio::time::sleep;
 
 use super::availability::peers;
-use super::finding::Kind;
 use super::model::Disk;
 use super::readiness::{self, Problem};
 use crate::http::{cluster_status, collect_stats};
@@ -48,21 +46,11 @@ async fn watch_cluster(node: &NodeContext) {
             node.is_last_resort.store(!has_working_peer, Relaxed);
             let health = cluster_status(node, &snapshot, view, &stats).health;
             node.metrics.record_health(&health, &findings);
-            warn_of_upgrade(&health.findings, &findings);
+
             findings = health.findings;
             members = u32::try_from(view.members.len()).unwrap_or(u32::MAX);
         }
         sleep(INTERVAL_PER_MEMBER * members).await;
-    }
-}
-
-/// Logs an upgrade that holds up garbage collection, unless the `previous` findings said the same.
-fn warn_of_upgrade(findings: &[Finding], previous: &[Finding]) {
-    let name = Kind::UPGRADE_NOT_FINALIZED.name();
-    if let Some(finding) = findings.iter().find(|finding| finding.name == name)
-        && !previous.iter().any(|earlier| earlier.name == name && earlier.cause == finding.cause)
-    {
-        tracing::warn!(finding = name, "{finding}");
     }
 }
 

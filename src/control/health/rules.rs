@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_admin_api::cluster::{LayoutChange, Liveness, MemberState, MemberStatus};
 use sloop_admin_api::format::age;
 use sloop_admin_api::health::{ClusterHealth, Finding, Goal, NoQuorum};
-use sloop_replication::ids::ClusterVersion;
 use sloop_replication::limits::LATE_WRITE_MARGIN;
 use sloop_replication::membership::ClockOffset;
 use sloop_replication::quorum::Quorums;
@@ -58,19 +57,8 @@ pub(crate) fn assess(
     }
     findings.extend(rules.too_few_nodes());
     findings.extend(rules.upgrade());
-    if !collects_garbage(view) {
-        for finding in &mut findings {
-            if [Kind::DISK_FULL.name(), Kind::DISK_LOW.name()].contains(&finding.name.as_str()) {
-                finding.advice += " Deleted keys keep some space until you run `sloop cluster finalize-upgrade`.";
-            }
-        }
-    }
     findings.sort_by_key(|finding| finding.severity);
     ClusterHealth { partitions, findings }
-}
-
-fn collects_garbage(view: &View) -> bool {
-    view.version >= ClusterVersion::SECOND
 }
 
 struct Rules<'a> {
@@ -363,15 +351,9 @@ impl Rules<'_> {
         let newest = *versions.iter().max()?;
         let upgraded = versions.iter().filter(|version| **version == newest).count();
         (newest > self.view.version.0).then(|| {
-            let mut detail = format!("{upgraded} of {} nodes support it.", versions.len());
-            let mut kind = Kind::UPGRADING;
-            if !collects_garbage(self.view) {
-                detail += " Deleted and expired keys take more and more space until the upgrade is finalized.";
-                kind = Kind::UPGRADE_NOT_FINALIZED;
-            }
-            kind.of_cluster(
+            Kind::UPGRADING.of_cluster(
                 format!("The upgrade from cluster version {} to {newest} is not finalized", self.view.version),
-                detail,
+                format!("{upgraded} of {} nodes support it.", versions.len()),
                 "When all do, and you no longer need to downgrade, run `sloop cluster finalize-upgrade`.",
             )
         })

@@ -17,7 +17,6 @@ use sloop_wire::types::NodeId;
 
 use super::assessment::Assessment;
 use super::availability::Availability;
-use super::finding::Kind;
 use super::model::{Disk, Outage};
 use super::report::load_findings;
 use super::{NodeReport, assess};
@@ -404,16 +403,12 @@ fn few_failed_requests_are_not_critical() {
 }
 
 #[test]
-fn upgrade_is_a_warning_while_it_holds_up_garbage_collection() {
-    for (version, severity) in [(ClusterVersion::FIRST, Severity::Warning), (ClusterVersion::SECOND, Severity::Info)] {
-        let mut cluster = Cluster::new(3);
-        cluster.view.version = version;
-        for node in &mut cluster.nodes {
-            node.max_cluster_version = Some(version.0 + 1);
-        }
-        cluster.reports[1].findings.push(Kind::DISK_FULL.of_node("n1", "has a full disk", "Cause.", "Delete keys."));
-        let [disk, upgrade] = &cluster.health().findings[..] else { panic!("{:?}", cluster.findings()) };
-        assert!(upgrade.severity == severity && upgrade.advice.contains("finalize-upgrade"), "{upgrade}");
-        assert_eq!(disk.advice.contains("finalize-upgrade"), severity == Severity::Warning);
+fn upgrade_that_is_not_finalized_gets_advice() {
+    let mut cluster = Cluster::new(3);
+    cluster.view.version = ClusterVersion::PREVIOUS;
+    for node in &mut cluster.nodes {
+        node.max_cluster_version = Some(ClusterVersion::LATEST.0);
     }
+    let [upgrade] = &cluster.health().findings[..] else { panic!("{:?}", cluster.findings()) };
+    assert!(upgrade.severity == Severity::Info && upgrade.advice.contains("finalize-upgrade"), "{upgrade}");
 }

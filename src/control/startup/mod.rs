@@ -200,7 +200,8 @@ async fn force_new_cluster(config: &StartupConfig, label: &str, resolver: &mut R
     // Otherwise an earlier attempt was interrupted between the two files.
     if state.cluster != forked.cluster {
         check_data_dir(config, &state, Some(&identity))?;
-        if let Ok(true) = check_rejoin(config, &identity, &state, resolver).await {
+        let outcome = check_rejoin(config, &identity, &state, resolver).await;
+        if let Ok(true) | Err(StartupError::Rejected(NodeRejection::SkippedRelease { .. })) = outcome {
             return Err(StartupError::ClusterIsRunning);
         }
     }

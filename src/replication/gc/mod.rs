@@ -71,8 +71,6 @@
 //! could be chosen later. But a rival is a stale copy. If every replica still holds the register at its fence, no rival
 //! is stored or can arrive, and every later proposal builds on the register or on the floor. A check before the fence
 //! would not be enough (`CheckedBeforeFence` in src/tools/models/linearizable.rs).
-//!
-//! The fences of release 0.1.0 do not report this, so no round runs before [`ClusterVersion::SECOND`].
 
 mod cleanup_report;
 mod clock;
@@ -95,7 +93,6 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, WallTime};
 use sweep::SweepState;
 
-use super::ids::ClusterVersion;
 use super::io::Effect;
 use super::limits::{MAX_ROUND_KEYS, MIN_CLOCK_FLUSH_INTERVAL};
 use super::peer::GcRequest;
@@ -237,8 +234,8 @@ fn round_participants(view: &View, partition: Partition) -> impl Iterator<Item =
     view.members.iter().filter(move |member| holders.contains(&member.node) || !view.has_cleaned_up(member.node))
 }
 
-/// Whether a round can run: all its participants are reachable and have their data, and no upgrade from 0.1.0 or
-/// layout change is in progress.
+/// Whether a round can run: all its participants are reachable and have their data, and no layout change is in
+/// progress.
 fn is_stable(state: &ShardState, partition: Partition) -> bool {
     let view = &*state.view;
     let is_ready = |member: &Member| {
@@ -247,7 +244,6 @@ fn is_stable(state: &ShardState, partition: Partition) -> bool {
             && (view.has_data(&view.layout, member.node) || !view.layout.contains(member.node))
     };
     view.epoch > 0
-        && view.version >= ClusterVersion::SECOND
         && view.change.is_none()
         && !state.wal_failed
         && view.layout.nodes().iter().all(|node| view.member(node.id).is_some())

@@ -35,7 +35,7 @@ impl LastBoot {
     ///
     /// # Errors
     /// [`NodeRejection`] if the node was removed or replaced, is already running, the directory is an old image, or
-    /// the binary is too old.
+    /// the binary does not fit.
     pub fn check_restart(&self, state: &ClusterState) -> Result<(), NodeRejection> {
         upgrade::check_supported(state.members.version, ClusterVersion::LATEST)?;
         let Some(record) = state.members.get(self.node) else { return Ok(()) };
@@ -66,12 +66,23 @@ impl PersistedState {
             record.boot.id = 0;
             record.watermark = Watermark::default();
             record.progress = Progress::default();
-            record.min_version = ClusterVersion::FIRST;
+            record.min_version = ClusterVersion::PREVIOUS;
         }
         if let Some(own) = members.get_mut(self.me).filter(|own| own.is_rolled_back()) {
             own.watermark = Watermark::default();
         }
         PersistedState { cluster, members, ..self.clone() }
+    }
+
+    /// Raises the cluster version of an old data directory to the lowest at which this build runs. That is safe only if
+    /// the whole cluster has been stopped, which [`LastBoot::check_restart`] checks before the state is written again.
+    #[must_use]
+    pub fn upgraded(mut self) -> PersistedState {
+        self.members.version = self.members.version.max(ClusterVersion::PREVIOUS);
+        if let Some(own) = self.members.get_mut(self.me) {
+            own.min_version = own.min_version.max(ClusterVersion::PREVIOUS);
+        }
+        self
     }
 
     /// Records that this is an old image, so that it stays out of its cluster even if no member can be asked.
@@ -131,13 +142,14 @@ fn check_boot(
 /// # Errors
 /// [`NodeRejection::NameTaken`] if another node has the name. A node that is down releases its name if it is staged to
 /// be replaced, or is not in a layout. [`NodeRejection::TableFull`] if the name is new, and the member table already
-/// has [`MAX_NODES`] records. [`NodeRejection::UnsupportedVersion`] if the binary is too old.
+/// has [`MAX_NODES`] records. [`NodeRejection::UnsupportedVersion`] if the binary does not fit.
 pub fn admit(
     name: &str,
     data_dir_id: u128,
     mut boot: BootInfo,
     state: ClusterState,
 ) -> Result<PersistedState, NodeRejection> {
+    upgrade::check_supported(state.members.version, boot.max_version)?;
     upgrade::check_supported(upgrade::proposed(&state.members), boot.max_version)?;
     let me = NodeId::from_name(name);
     let layouts = [&state.layout, &state.pending];

@@ -222,7 +222,7 @@ impl MemberRecord {
             intent: LwwRegister::new(node, Intent::Stay),
             progress: Progress::default(),
             has_data: false,
-            min_version: ClusterVersion::FIRST,
+            min_version: ClusterVersion::PREVIOUS,
             zone: LwwRegister::new(node, Arc::from("")),
             weight: LwwRegister::new(node, 1),
             boot,
@@ -348,7 +348,7 @@ impl Default for MemberTable {
         MemberTable {
             records: BTreeMap::new(),
             replication: LwwRegister::new(NodeId(0), None),
-            version: ClusterVersion::FIRST,
+            version: ClusterVersion::PREVIOUS,
         }
     }
 }

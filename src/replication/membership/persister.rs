@@ -52,7 +52,7 @@ impl Persister {
         Persister {
             cluster,
             watermark: WatermarkSchedule::new(now),
-            requested_version: ClusterVersion::FIRST,
+            requested_version: ClusterVersion::PREVIOUS,
             in_flight: None,
             needs_write: false,
             is_backing_off: false,

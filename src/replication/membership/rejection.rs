@@ -83,4 +83,10 @@ pub enum NodeRejection {
          {supported}: install the release that the other nodes run (docs/operating/upgrade.md)"
     )]
     UnsupportedVersion { version: ClusterVersion, supported: ClusterVersion },
+    #[error(
+        "the cluster runs at cluster version {version}, but this release shares a cluster only with the previous one: \
+         upgrade all nodes to sloop 0.2 and run `sloop cluster finalize-upgrade` first, or stop all nodes before you \
+         upgrade any (docs/operating/upgrade.md)"
+    )]
+    SkippedRelease { version: ClusterVersion },
 }

@@ -51,11 +51,7 @@ fn vote(state: &mut ShardState, reply_to: ReplyTo, request: Vote, mut newest: Ke
     let response = match kind {
         VoteKind::Prepare { known } => {
             let register = newest.clone().filter(|newest| Some(newest.digest()) != known);
-            match state.time_upper_bound() {
-                Some(time_upper_bound) => PeerResponse::Promise { register, time_upper_bound },
-                None if register.is_none() && newest.is_some() => PeerResponse::DigestMatch,
-                None => PeerResponse::Versions(register),
-            }
+            PeerResponse::Promise { register, time_upper_bound: state.time_upper_bound() }
         }
         VoteKind::Accept { register, .. } => {
             state.offers.on_merge(&key, &register);

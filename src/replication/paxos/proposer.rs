@@ -27,7 +27,7 @@ use super::tracker::QuorumTracker;
 use crate::causality::Ballot;
 use crate::collections::table::Table;
 use crate::collections::timers::Timers;
-use crate::ids::{ClusterVersion, Lsn};
+use crate::ids::Lsn;
 use crate::io::Cached;
 use crate::io::store::LocalStore;
 use crate::limits::MIN_BALLOT_DELAY;
@@ -245,8 +245,6 @@ impl Proposer {
         let mut voter_time = WallTime::default();
         let (is_vote, register) = match response {
             Ok(PeerResponse::Stored) => (is_accept, None),
-            Ok(PeerResponse::DigestMatch) => (!is_accept, None),
-            Ok(PeerResponse::Versions(register)) => (!is_accept, register),
             Ok(PeerResponse::Promise { register, time_upper_bound }) => {
                 voter_time = time_upper_bound;
                 (!is_accept, register)
@@ -468,7 +466,7 @@ impl ActiveKey {
         let mut waiters = self.waiters.clone();
         round.replies = apply(cx, &mut batch, &mut waiters, &round.requests);
         let needs_accept = batch.is_changed() || !is_chosen;
-        let needs_time = batch.has_ttl_request && !is_time_confirmed && cx.state.view.version >= ClusterVersion::SECOND;
+        let needs_time = batch.has_ttl_request && !is_time_confirmed;
         // Another proposer may have changed the key, so even a refusal needs a majority. A TTL needs a voter's time.
         if (!needs_accept || needs_time) && round.prepared.is_none() {
             round.replies.clear();

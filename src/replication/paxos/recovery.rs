@@ -23,7 +23,7 @@ use smallvec::SmallVec;
 
 use super::copy::{Copies, Progress};
 use crate::causality::{AcceptorRecord, Ballot};
-use crate::ids::{ClusterVersion, Lsn};
+use crate::ids::Lsn;
 use crate::io::Effect;
 use crate::io::event::Event;
 use crate::limits::{MAX_RECOVERY_PARTITIONS, RECOVERY_BACKOFF, SESSION_BACKOFF};
@@ -234,10 +234,6 @@ impl Recovery {
         // A request says only once whether its sender is restricted.
         let mut batches: BTreeMap<(PeerCore, bool), Vec<_>> = BTreeMap::new();
         for (&partition, job) in &mut self.jobs {
-            // Release 0.1.0 does not reject a restricted node, and may collect the copied keys without it.
-            if state.view.version < ClusterVersion::SECOND && state.view.must_not_store(partition) {
-                continue;
-            }
             let awaits_hints = job.awaits_hints(state, partition);
             for (&node, source) in &mut job.sources {
                 if source.stage == Stage::AwaitingHints && !awaits_hints {

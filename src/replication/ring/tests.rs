@@ -486,7 +486,7 @@ fn view(liveness: impl Fn(u64) -> Liveness) -> View {
     let mut members: Vec<Member> = (0..7).map(member).collect();
     members.sort_by_key(|member| member.node);
     View {
-        version: ClusterVersion::FIRST,
+        version: ClusterVersion::PREVIOUS,
         me: layout_node(0, "", 1).id,
         epoch: 1,
         layout: layout.into(),

@@ -103,7 +103,7 @@ impl View {
         View {
             me: node,
             epoch: 0,
-            version: ClusterVersion::FIRST,
+            version: ClusterVersion::PREVIOUS,
             layout,
             change: None,
             members: vec![me],

@@ -872,10 +872,6 @@ fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &Pee
     if matches!(request, PeerRequest::Gc(_)) && view.layout.contains(view.me) && !view.has_data(&view.layout, view.me) {
         return Some(Rejection::NoData);
     }
-    // The leader may run 0.1.0, whose rounds have other rules. This is the closest reason that it can decode.
-    if matches!(request, PeerRequest::Gc(_)) && view.version < ClusterVersion::SECOND {
-        return Some(Rejection::NotHolder);
-    }
     // Garbage collection does not ask this node about the partitions that it must not store. A sender with a newer
     // layout may still store them here unless it is restricted, since no round of the old layout succeeds without it.
     let stops_rounds = sender.layout.is_newer_than(state.view.layout.id()) && !sender.is_restricted;

@@ -15,7 +15,6 @@ use sloop_wire::types::{Instant, NodeId};
 
 use super::ShardState;
 use super::continuations::RpcPurpose;
-use crate::ids::ClusterVersion;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
 
 /// Whether a shard is still waiting for hints. It does so once, after its start.
@@ -121,9 +120,6 @@ impl ShardState {
     }
 
     fn start_hint_wait(&self) -> HintWait {
-        if self.view.version < ClusterVersion::SECOND {
-            return HintWait::Over;
-        }
         let mut peers = BTreeMap::new();
         for partition in self.partitions().filter(|partition| self.is_readable_replica(*partition)) {
             let others = self.view.layout.replicas(partition).filter(|node| *node != self.view.me);

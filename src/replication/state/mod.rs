@@ -51,7 +51,7 @@ use crate::causality::dedup::DedupTable;
 use crate::causality::{AcceptorRecord, ContextKey, Register, VersionSet};
 use crate::collections::table::Table;
 use crate::hints::HintTable;
-use crate::ids::{ClusterVersion, Lsn};
+use crate::ids::Lsn;
 use crate::io::event::Event;
 use crate::io::stats::Stats;
 use crate::io::{Effect, Effects, Hint, Mutation};
@@ -224,11 +224,10 @@ impl ShardState {
         self.view.clock.time_at(self.now)
     }
 
-    /// Returns an upper bound on the current time, for a proposer to check its own against. Returns `None` before
-    /// cluster version 2, whose messages carry it.
-    pub(crate) fn time_upper_bound(&self) -> Option<WallTime> {
+    /// Returns an upper bound on the current time, for a proposer to check its own against.
+    pub(crate) fn time_upper_bound(&self) -> WallTime {
         let behind_ms = self.view.clock.uncertainty_at(self.now).behind_ms;
-        (self.view.version >= ClusterVersion::SECOND).then(|| WallTime(self.cluster_time().0.saturating_add(behind_ms)))
+        WallTime(self.cluster_time().0.saturating_add(behind_ms))
     }
 
     /// Replaces the cluster view, and returns the previous one.

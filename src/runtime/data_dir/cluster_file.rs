@@ -9,7 +9,6 @@ use std::path::Path;
 
 use bytes::Bytes;
 use sloop_replication::codec::members::{get_persisted_state, put_persisted_state};
-use sloop_replication::ids::ClusterVersion;
 use sloop_replication::membership::PersistedState;
 
 use super::envelope::{self, read_optional};
@@ -24,7 +23,9 @@ const FILE: &str = "cluster";
 /// Fails if the file is unreadable, corrupt or in an unsupported format.
 pub fn read(dir: &Path) -> Result<Option<PersistedState>, DataDirError> {
     let path = dir.join(FILE);
-    read_optional(&path)?.map(|bytes| envelope::decode(MAGIC, &path, &bytes, get_persisted_state)).transpose()
+    read_optional(&path)?
+        .map(|bytes| envelope::decode(MAGIC, &path, &bytes, get_persisted_state).map(PersistedState::upgraded))
+        .transpose()
 }
 
 /// Writes the membership state atomically and fsyncs it.
@@ -37,9 +38,7 @@ pub fn write(dir: &Path, state: &PersistedState) -> Result<(), DataDirError> {
 
 fn encode(state: &PersistedState) -> Bytes {
     let own = state.members.get(state.me).expect("a node is in its own member table");
-    // Release 0.1.0 would take the mark of a rollback for the latest watermark, and start.
-    let version = if own.is_rolled_back() { own.min_version.max(ClusterVersion::SECOND) } else { own.min_version };
-    envelope::encode(MAGIC, version, |out| put_persisted_state(out, state))
+    envelope::encode(MAGIC, own.min_version, |out| put_persisted_state(out, state))
 }
 
 #[cfg(test)]
@@ -47,6 +46,7 @@ mod tests {
     use std::fs;
 
     use sloop_replication::causality::ContextKey;
+    use sloop_replication::ids::ClusterVersion;
     use sloop_replication::membership::{BootInfo, ClusterState, admit};
     use sloop_wire::ring::ShardMap;
     use sloop_wire::types::ClusterId;
@@ -92,16 +92,9 @@ mod tests {
     }
 
     #[test]
-    fn first_release_cannot_open_a_directory_that_was_rolled_back() {
-        let mut state = state();
-        state.mark_rolled_back();
-        assert_eq!(encode(&state)[MAGIC.len()..][..4], 2_u32.to_le_bytes());
-    }
-
-    #[test]
     fn header_matches_golden_bytes() {
         let bytes = encode(&state());
-        let golden = "534c4f4f50434c550100000007000000000000000000000000000000090000000000000000000000000000001000";
+        let golden = "534c4f4f50434c550200000007000000000000000000000000000000090000000000000000000000000000001000";
         assert_eq!(hex::encode(&bytes[..46]), golden);
     }
 }

@@ -40,7 +40,7 @@ fn view(mut members: Vec<Member>) -> Arc<View> {
     let layout = Arc::new(first.next(nodes, ReplicationConfig::default()));
     members.sort_unstable_by_key(|member| member.node);
     Arc::new(View {
-        version: ClusterVersion::FIRST,
+        version: ClusterVersion::PREVIOUS,
         me: NodeId::from_name("node-a"),
         epoch: 1,
         layout,

@@ -7,7 +7,7 @@ use super::{SEEDS, last_boot_of, seconds};
 use crate::ids::ClusterVersion;
 use crate::membership::{AdminCommand, CommandError, Input, MembershipEvent, NodeRejection};
 
-const OLD: ClusterVersion = ClusterVersion::FIRST;
+const OLD: ClusterVersion = ClusterVersion::PREVIOUS;
 const NEW: ClusterVersion = ClusterVersion(ClusterVersion::LATEST.0 + 1);
 
 /// Restarts a node with a binary for `version`, or with its present one if the data directory requires that.
@@ -125,4 +125,13 @@ fn upgraded_copy_does_not_stop_the_original() {
     world.run(seconds(2));
     assert!(world.agree(3) && all_use(&world, OLD));
     assert!(world.nodes[0].events.contains(&MembershipEvent::UnsupportedVersion { version: NEW }));
+}
+
+#[test]
+fn restart_that_skips_a_release_is_rejected() {
+    let world = World::cluster(1, 3);
+    let mut state = world.cluster_state(1);
+    state.members.version = ClusterVersion::FIRST;
+    let rejection = NodeRejection::SkippedRelease { version: ClusterVersion::FIRST };
+    assert_eq!(last_boot_of(&world, 0).check_restart(&state), Err(rejection));
 }

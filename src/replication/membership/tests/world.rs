@@ -127,7 +127,7 @@ impl World {
             island: BTreeSet::new(),
             auto_join: false,
             joins_fit: true,
-            max_version: ClusterVersion::FIRST,
+            max_version: ClusterVersion::PREVIOUS,
             last_command_id: 0,
             finished: BTreeMap::new(),
         }

@@ -63,10 +63,3 @@ fn key_of_a_suspended_partition_counts_as_changed() {
     repair.on_suspended(state, state.ring.partition(&key("a")));
     expect(&mut harness, GcStep::Fence, &PeerResponse::Gc(vec![true, false]));
 }
-
-#[test]
-fn rounds_are_rejected_until_the_upgrade_is_finalized() {
-    let (mut harness, agree) = expired_key();
-    Arc::make_mut(&mut harness.shard.state.view).version = ClusterVersion::FIRST;
-    expect(&mut harness, agree, &PeerResponse::Rejected(Rejection::NotHolder));
-}

@@ -252,24 +252,6 @@ fn undecodable_key_fails_reads_until_deleted() {
 }
 
 #[test]
-fn restricted_node_recovers_its_votes_only_once_the_upgrade_is_finalized() {
-    let recovers = |version| {
-        let [_, view, _] = View::three_nodes(ReplicationConfig::default());
-        let layout = Arc::clone(&config(1, vec![]).view.layout);
-        let (current, pending) = (Arc::clone(&layout), Arc::clone(&view.layout));
-        let change = Some(Arc::new(ring::LayoutChange { current, pending, step: ChangeStep::Write }));
-        let view = View { version, layout, change, ..view };
-        let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
-        let mut shard = Shard::new(Instant(0), ShardConfig { is_first_boot: false, ..config });
-        let mut effects = Effects::new();
-        let now = Now { instant: Instant(1_000_000), wall: WallTime(1_000) };
-        shard.handle(now, Input::Tick, &mut Uncached::default(), &mut effects);
-        effects.iter().any(|effect| matches!(effect, Effect::PeerRequest { request: PeerRequest::Recover(_), .. }))
-    };
-    assert_eq!([ClusterVersion::FIRST, ClusterVersion::SECOND].map(recovers), [false, true]);
-}
-
-#[test]
 fn delete_succeeds_when_all_replicas_are_undecodable() {
     let request = delete("a");
     let views = View::three_nodes(ReplicationConfig { n: 3, r: 2, w: 2 });

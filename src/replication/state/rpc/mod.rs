@@ -158,7 +158,7 @@ impl ShardState {
             let is_gateway = matches!(purpose, RpcPurpose::ToGateway(..));
             self.peers.on_request(peer, if is_gateway { due_at + EXTRA_REPLICA_WAIT } else { due_at });
         }
-        let time_upper_bound = if matches!(purpose, RpcPurpose::Propose(..)) { self.time_upper_bound() } else { None };
+        let time_upper_bound = matches!(purpose, RpcPurpose::Propose(..)).then(|| self.time_upper_bound());
         let is_second_hop =
             matches!(purpose, RpcPurpose::Propose(Requester::Peer(_), _)) && self.view.version >= ClusterVersion::THIRD;
         let sent_at = self.now.instant;

@@ -238,8 +238,6 @@ impl Session {
         if mem::take(&mut self.steps.must_close) {
             return Next::Close;
         }
-        // Like the time, this must not change during an EXEC.
-        self.client.has_second_version = cx.cluster_version >= ClusterVersion::SECOND;
         if self.reserved_bytes > 0 { Next::Blocked } else { self.read_command(cx, input, out) }
     }
 

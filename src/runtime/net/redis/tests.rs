@@ -78,21 +78,6 @@ fn large_multi_is_aborted_after_timeout() {
 }
 
 #[test]
-fn sorted_sets_wait_for_the_cluster_version() {
-    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
-    let cx = Context { cluster_version: ClusterVersion::FIRST, ..context(&metrics) };
-    let mut session = session();
-    let mut input = redis_commands(&["ZADD app:a 1 m", "MULTI", "DEL app:a", "ZADD app:a 1 m", "EXEC"]);
-    let mut out = BytesMut::new();
-    while let Next::Continue = session.advance(cx, &mut input, &mut out) {}
-    let replies = String::from_utf8(out.to_vec()).unwrap();
-    assert!(replies.matches("finalize-upgrade").count() == 2 && session.start(START, 0).is_none(), "{replies}");
-
-    run(&mut session, &["ZADD app:a 1 m"], false);
-    assert!(session.start(START, 0).is_some());
-}
-
-#[test]
 fn watch_waits_for_the_cluster_version() {
     let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
     let cx = Context { cluster_version: ClusterVersion::SECOND, ..context(&metrics) };

@@ -90,6 +90,27 @@ impl LoadedCluster {
     }
 }
 
+/// A rolling upgrade is rejected and changes nothing, but one of the stopped cluster works.
+fn skip_a_release(mut cluster: TestCluster, old: &Path, new: &Path) {
+    cluster.sloop(0, &["put", "k", "value"]).ok();
+    cluster.stop(0);
+    cluster.local.config.program = new.into();
+    for data_dir in [cluster.data_dir(0), cluster.path("empty")] {
+        let exit = cluster.expect_failure_on(0, &data_dir);
+        assert!(exit.stderr.contains("only with the previous one"), "{}", exit.stderr);
+    }
+    cluster.local.config.program = old.into();
+    cluster.start(0);
+    for index in 0..3 {
+        cluster.stop(index);
+    }
+    cluster.local.config.program = new.into();
+    cluster.start_all();
+    cluster.wait_until_stable();
+    cluster.local.config.program = old.into();
+    assert_eq!(cluster.sloop(1, &["get", "k"]).ok(), "value");
+}
+
 #[test]
 #[ignore = "upgrade"]
 fn upgrade_and_downgrade_fail_no_request() {
@@ -100,14 +121,12 @@ fn upgrade_and_downgrade_fail_no_request() {
     let mut loaded = LoadedCluster::start(&old);
     let old_version = loaded.version(0);
     assert_eq!(loaded.redis(0, "HSET session user ann"), ":1");
+    if old_version < ClusterVersion::PREVIOUS {
+        return skip_a_release(loaded.verify(), &old, new);
+    }
     for program in [new, &old, new] {
         loaded.rolling_restart(program);
         assert_eq!(loaded.version(0), old_version);
-    }
-    if old_version < ClusterVersion::SECOND {
-        let reply = loaded.redis(0, "ZADD scores 1 ann");
-        assert!(reply.contains("sloop cluster finalize-upgrade"), "{reply}");
-        loaded.cluster.node(0).wait_for_log("upgrade_not_finalized");
     }
     if old_version < ClusterVersion::THIRD {
         let refusal = loaded.cluster.sloop(0, &["patch", "cart", "--add", "n=1"]).stderr;

@@ -98,6 +98,11 @@ class Writer:
         assert len(read["siblings"]) == len(siblings), read
         self.keys[key] = {"values": siblings, "context": read["context"]}
 
+        patches = [{"set": {"a": "1", "b": "2"}, "add": {"n": 50}}, {"remove": ["b"], "add": {"n": -8}, "opId": "1"}]
+        for patch in patches:
+            expected = {"values": ["1", "42"], "fields": {"a": "1"}, "counters": {"n": 42}}
+            self.write("PATCH", f"{stage}/fields", expected, json.dumps(patch))
+
         self.write("POST", f"={stage}/counter?add=50", {"values": ["50"]})
         self.write("POST", f"={stage}/counter?add=-8", {"values": ["42"]})
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use flate2::read::GzDecoder;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use sloop_admin_api::scrub::ClusterScrubs;
 
 use super::test_cluster::{MIXED_CORES, TestCluster};
@@ -36,6 +36,8 @@ struct ExpectedKey {
     expires_at_millis: Option<u64>,
     revision: Option<u64>,
     context: Option<String>,
+    fields: Option<Value>,
+    counters: Option<Value>,
 }
 
 impl Expected {
@@ -55,6 +57,8 @@ impl Expected {
             if !values.is_empty() {
                 let found = node.get(&format!("/kv/{key}")).ok();
                 assert_eq!(found["siblings"][0]["expiresAtMillis"].as_u64(), expected.expires_at_millis, "{key}");
+                assert_eq!(found.get("fields"), expected.fields.as_ref(), "{key}");
+                assert_eq!(found.get("counters"), expected.counters.as_ref(), "{key}");
                 live_keys += 1;
             }
         }
@@ -73,6 +77,10 @@ impl Expected {
                 node.put_json(key, &json!({"valueBase64": base64("concurrent"), "context": "none"})).ok();
                 node.put_json(key, &json!({"valueBase64": base64("merged"), "context": context})).ok();
                 assert_eq!(node.values(key), ["concurrent", "merged"], "{key}");
+            }
+            if let Some(counters) = &expected.counters {
+                node.run(&["patch", key, "--add", "n=1"]).ok();
+                assert_eq!(node.get(&format!("/kv/{key}")).ok()["counters"]["n"], counters["n"].as_i64().unwrap() + 1);
             }
             if let Some(revision) = expected.revision {
                 let etag = format!("\"{revision}\"");

@@ -7,8 +7,6 @@
 //! A write changes one leaf by the XOR of the key's old and new digests ([`LeafDelta`]). Maintaining a tree therefore
 //! needs no disk reads, and deltas can be applied in any order.
 
-use std::collections::BTreeMap;
-
 use sloop_wire::codec::{Reader, Result};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, TAG_BITS, WallTime, hash_tag};
@@ -87,7 +85,11 @@ pub struct MerkleTree {
 /// A second set of leaves that covers only the linearizable keys. Two replicas can therefore tell where those differ
 /// without reading a key, however many ordinary keys differ. Leaves without such keys take no space.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct RegisterLeaves(BTreeMap<LeafIndex, u64>);
+pub struct RegisterLeaves {
+    leaves: LeafSet,
+    /// The digests of `leaves`, in their order.
+    digests: Vec<u64>,
+}
 
 /// The trees of all partitions that ever held a key.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -240,29 +242,42 @@ impl LeafDelta {
 impl RegisterLeaves {
     /// Adds a digest to a leaf, or removes it if it was added before.
     pub fn toggle(&mut self, leaf: LeafIndex, digest: u64) {
-        let combined = self.0.entry(leaf).or_default();
-        *combined ^= digest;
-        if *combined == 0 {
-            self.0.remove(&leaf);
+        let position = self.position(leaf);
+        if !self.leaves.contains(leaf) {
+            self.leaves.0 |= 1 << leaf.0;
+            self.digests.insert(position, 0);
         }
+        self.digests[position] ^= digest;
+        if self.digests[position] == 0 {
+            self.leaves.0 &= !(1 << leaf.0);
+            self.digests.remove(position);
+        }
+    }
+
+    /// Returns where the digest of a leaf is, or would be inserted.
+    fn position(&self, leaf: LeafIndex) -> usize {
+        (self.leaves.0 & ((1 << leaf.0) - 1)).count_ones() as usize
+    }
+
+    fn get(&self, leaf: LeafIndex) -> Option<u64> {
+        self.leaves.contains(leaf).then(|| self.digests[self.position(leaf)])
     }
 
     /// Toggles all digests of `other`.
     fn toggle_all(&mut self, other: &RegisterLeaves) {
-        for (leaf, digest) in &other.0 {
-            self.toggle(*leaf, *digest);
+        for (leaf, digest) in other.leaves.iter().zip(&other.digests) {
+            self.toggle(leaf, *digest);
         }
     }
 
     /// Returns the leaves under which these keys may include one that `other` lacks, or has in another version.
     pub(crate) fn not_in(&self, other: &RegisterLeaves) -> LeafSet {
-        self.0.iter().filter(|(leaf, digest)| other.0.get(leaf) != Some(digest)).map(|(leaf, _)| *leaf).collect()
+        self.leaves.iter().filter(|leaf| other.get(*leaf) != self.get(*leaf)).collect()
     }
 
     /// Returns the encoding: a bitmap of the leaves that have keys, followed by their digests, as little-endian u64s.
     pub fn encode(&self) -> impl Iterator<Item = u64> {
-        let leaves: LeafSet = self.0.keys().copied().collect();
-        std::iter::once(leaves.0).chain(self.0.values().copied())
+        std::iter::once(self.leaves.0).chain(self.digests.iter().copied())
     }
 
     /// Decodes the result of [`RegisterLeaves::encode`].
@@ -271,7 +286,8 @@ impl RegisterLeaves {
     /// Fails if the input ends too early.
     pub fn decode(from: &mut Reader) -> Result<RegisterLeaves> {
         let leaves = LeafSet(from.u64("leaves with registers")?);
-        leaves.iter().map(|leaf| Ok((leaf, from.u64("leaf")?))).collect::<Result<_>>().map(RegisterLeaves)
+        let digests = leaves.iter().map(|_| from.u64("leaf")).collect::<Result<_>>()?;
+        Ok(RegisterLeaves { leaves, digests })
     }
 }
 

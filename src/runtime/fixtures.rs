@@ -91,7 +91,8 @@ impl TestWorker {
         let stored_key = key_of(id);
         let mut trees = MerkleTrees::default();
         trees.add_key(ring(), &stored_key, &versions(1, 1));
-        let engine = Engine::new(memory.engine_config(ring(), LogId { start: 1, core: id }), vec![], trees);
+        let mut engine = Engine::new(memory.engine_config(ring(), LogId { start: 1, core: id }), vec![], trees);
+        engine.set_filters(move |key| *key != stored_key);
         let parts = WorkerParts {
             id,
             clock,
@@ -101,7 +102,6 @@ impl TestWorker {
             info,
             inboxes: vec![own_inbox.into(), other_inbox.into()],
             submit_io: Box::new(move |job| io_jobs.send(job).unwrap()),
-            lsm_excludes: Box::new(move |key| *key != stored_key),
             space: Arc::default(),
             activity: Arc::default(),
             maintenance: flume::unbounded().0,

@@ -209,6 +209,7 @@ impl Node {
                 driver.suspend(*partition);
             }
             let filters = node.lsm.filters().clone();
+            driver.engine.set_filters(move |key| filters.excludes(&PartitionKey::of(ring, key)));
             let parts = WorkerParts {
                 id,
                 clock,
@@ -218,7 +219,6 @@ impl Node {
                 info: NodeInfo { core: id, ..node.info.clone() },
                 inboxes: node.inboxes.clone(),
                 submit_io,
-                lsm_excludes: Box::new(move |key| filters.excludes(&PartitionKey::of(ring, key))),
                 space: node.lsm.space(),
                 activity: Arc::clone(node.lsm.activity()),
                 maintenance: node.maintenance.commands.clone(),

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use sloop_replication::ids::LoadId;
-use sloop_replication::io::{Input, LoadMode};
+use sloop_replication::io::Input;
 use sloop_store::DiskError;
 use sloop_store::wal::{SpareSegment, WalWrite};
 use sloop_wire::message::ServerError;
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{ActorId, Key};
+use sloop_wire::types::ActorId;
 
 use super::{Worker, WorkerParts};
 use crate::disk_threads::io_thread::{IoCompletion, IoJob};
@@ -82,16 +81,6 @@ impl Worker {
         driver.pause_transfers(space.transfer_headroom() == 0);
         driver.engine.set_compaction_pressure(activity.write_pressure());
         space.record_unflushed(driver.engine.unflushed_data_bytes());
-    }
-
-    /// Starts to load a key. A cache miss goes to the readers, unless the Bloom filters show that the key is absent.
-    pub(super) fn load(&mut self, load: LoadId, key: Key, mode: LoadMode) {
-        let Some(fetch) = self.parts.driver.load(load, key, mode) else { return };
-        if (self.parts.lsm_excludes)(&fetch.key) {
-            self.fetches.extend(self.parts.driver.on_fetched(fetch.key, Ok(None)));
-        } else {
-            self.fetches.push(fetch);
-        }
     }
 
     pub(super) fn on_io_completion(&mut self, completion: IoCompletion) {

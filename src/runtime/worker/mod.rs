@@ -74,8 +74,6 @@ pub struct WorkerParts {
     pub inboxes: Vec<Mailbox<WorkerMessage>>,
     /// Passes a job to the worker's I/O threads.
     pub submit_io: Box<dyn Fn(IoJob) + Send>,
-    /// Returns whether the cached Bloom filters prove that a key is absent. It never blocks.
-    pub lsm_excludes: Box<dyn Fn(&Key) -> bool + Send>,
     /// Tracks free disk space.
     pub space: Arc<DiskSpace>,
     /// Tells how far compaction is behind.
@@ -408,7 +406,7 @@ impl Worker {
             }
             Effect::PeerResponse { ticket, response } => self.respond(ticket, response),
             Effect::SyncLayout(layout_id) => self.report_layout_mismatch(layout_id),
-            Effect::Load { load, key, mode } => self.load(load, key, mode),
+            Effect::Load { load, key, mode } => self.fetches.extend(self.parts.driver.load(load, key, mode)),
             Effect::Scan { id, scan } => {
                 if let Some(unflushed) = self.parts.driver.scan(id, &scan) {
                     self.submit_io(IoJob::Scan { id, scan, unflushed });

@@ -167,6 +167,7 @@ pub struct Engine {
     cache_misses: u64,
     /// Fetches in flight, each with whether a write to the key has made its result stale.
     fetches: BTreeMap<Key, bool>,
+    lsm_excludes: Box<dyn Fn(&Key) -> bool + Send>,
     /// The last record that is in the LSM tree.
     flushed_lsn: Lsn,
     /// The LSN of the latest checkpoint. Flushes start as soon as possible until `flushed_lsn` reaches it.
@@ -216,6 +217,7 @@ impl Engine {
             cache_hits: 0,
             cache_misses: 0,
             fetches: BTreeMap::new(),
+            lsm_excludes: Box::new(|_| false),
             flushed_lsn: Lsn(0),
             checkpoint_lsn: Lsn(0),
             log_bytes: 0,
@@ -239,6 +241,17 @@ impl Engine {
     /// Prefetches the entries of the first [`MAX_PREFETCH`] keys into the CPU caches.
     pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
         self.memtable.prefetch(keys);
+    }
+
+    /// Lets lookups consult the LSM tree's Bloom filters. `excludes` returns whether they prove that a key is absent,
+    /// and must not block.
+    pub fn set_filters(&mut self, excludes: impl Fn(&Key) -> bool + Send + 'static) {
+        self.lsm_excludes = Box::new(excludes);
+    }
+
+    /// Returns whether a key is certainly not in the LSM tree. The filters of a corrupt tree prove nothing.
+    fn is_absent_from_lsm(&self, key: &Key) -> bool {
+        !self.suspension.contains(self.config.ring.partition(key)) && (self.lsm_excludes)(key)
     }
 
     /// Looks up a key's latest durable versions, and registers a fetch on a cache miss.
@@ -619,7 +632,10 @@ impl Engine {
 impl LocalStore for Engine {
     #[inline]
     fn get(&mut self, key: &Key) -> Cached {
-        let cached = self.memtable.get(key);
+        let cached = match self.memtable.get(key) {
+            Cached::Miss if self.is_absent_from_lsm(key) => Cached::Hit(None),
+            cached => cached,
+        };
         self.cache_hits += u64::from(matches!(cached, Cached::Hit(_)));
         cached
     }

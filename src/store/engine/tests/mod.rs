@@ -605,3 +605,16 @@ fn suspended_partition_settles_once_flushed_and_evicted() {
     assert_eq!(engine.summary().keys, 1);
     assert_eq!(engine.admit_to(|| partition, || false), Ok(()));
 }
+
+#[test]
+fn filters_hide_neither_unflushed_keys_nor_those_of_a_suspended_partition() {
+    let (mut engine, mut shard) = setup();
+    engine.set_filters(|_| true);
+    let (unflushed, lost) = (shard.insert("a", b"1"), shard.insert("b", b"1"));
+    assert_eq!(engine.lookup(&unflushed.key), Lookup::Absent);
+    engine.append(unflushed.clone());
+    commit(&mut engine);
+    assert_eq!(engine.lookup(&unflushed.key), Lookup::Found(versions_of(&unflushed)));
+    engine.suspend(ring().partition(&lost.key));
+    assert_eq!(engine.lookup(&lost.key), Lookup::Fetch);
+}

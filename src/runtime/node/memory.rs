@@ -89,7 +89,7 @@ pub struct InsufficientMemory {
 
 impl MemoryBudget {
     /// Divides `bytes`, less a fixed 16 MiB, among `cores` workers: 55% for memtables and cached keys (including up to
-    /// 40% for unflushed data), up to 20% for fjall's block cache, 10% each for requests and responses, and 5% for
+    /// 40% for unflushed data), up to 10% for fjall's block cache, 10% each for requests and responses, and 5% for
     /// deduplication. Bloom filters, connections, hints and the allocator take what they need from the cached keys.
     ///
     /// # Errors
@@ -111,7 +111,7 @@ impl MemoryBudget {
             max_memtable_bytes,
             max_queue_bytes: flush_bytes.min(MAX_QUEUE_BYTES),
             cache_bytes: per_core * 55 / 100,
-            block_cache_bytes: (bytes - LARGE_VALUE_BYTES) / 5,
+            block_cache_bytes: (bytes - LARGE_VALUE_BYTES) / 10,
             filter_bytes,
             max_request_bytes: (per_core / 10).min(MAX_REQUEST_BYTES) as usize,
             max_response_bytes: per_core / 10,
@@ -156,6 +156,8 @@ mod tests {
             let operations = u64::from(memory.max_dedup_operations) * OPERATION_BYTES;
             let per_core = memory.cache_bytes + memory.max_response_bytes + operations;
             assert!(per_core * u64::from(cores) + memory.block_cache_bytes < bytes);
+            let unevictable = (memory.max_memtable_bytes + operations) * u64::from(cores) + memory.filter_bytes;
+            assert!(unevictable + memory.block_cache_bytes + FIXED_BYTES <= memory.resident_bytes);
             assert!(
                 memory.max_memtable_bytes <= memory.cache_bytes * 3 / 4,
                 "some of the cache is always left for hot keys"

@@ -172,6 +172,11 @@ impl JoiningNode<'_> {
                 }
                 Err(error) => Err(error.to_string()),
             };
+            if let Ok(version) = candidate.as_ref().map(|other| other.record.boot.max_version)
+                && version < ClusterVersion::PREVIOUS
+            {
+                return Err(NodeRejection::SkippedRelease { version }.into());
+            }
             let has_same_name = |other: &Candidate| {
                 other.record.name == self.candidate.record.name
                     && other.record.data_dir_id != self.candidate.record.data_dir_id

@@ -35,7 +35,7 @@ impl LastBoot {
     ///
     /// # Errors
     /// [`NodeRejection`] if the node was removed or replaced, is already running, the directory is an old image, or
-    /// the binary does not fit.
+    /// the binary does not support the cluster version.
     pub fn check_restart(&self, state: &ClusterState) -> Result<(), NodeRejection> {
         upgrade::check_supported(state.members.version, ClusterVersion::LATEST)?;
         let Some(record) = state.members.get(self.node) else { return Ok(()) };
@@ -142,7 +142,8 @@ fn check_boot(
 /// # Errors
 /// [`NodeRejection::NameTaken`] if another node has the name. A node that is down releases its name if it is staged to
 /// be replaced, or is not in a layout. [`NodeRejection::TableFull`] if the name is new, and the member table already
-/// has [`MAX_NODES`] records. [`NodeRejection::UnsupportedVersion`] if the binary does not fit.
+/// has [`MAX_NODES`] records. [`NodeRejection::UnsupportedVersion`] if the binary is too old, and
+/// [`NodeRejection::SkippedRelease`] if it is too new.
 pub fn admit(
     name: &str,
     data_dir_id: u128,

@@ -306,7 +306,7 @@ impl Operation<WriteResult> {
     /// replaces nothing. A patch takes no context.
     pub fn context(mut self, context: impl Into<WriteMode>) -> Operation<WriteResult> {
         if let Ok((_, Request::Patch(_))) = self.request {
-            let reason = "a patch has no context or condition: omit it".to_owned();
+            let reason = "a patch has no context or condition: send none".to_owned();
             self.request = Err(ServerError::Malformed { reason }.into());
         }
         self.with_request(|request| {

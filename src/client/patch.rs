@@ -28,7 +28,7 @@ impl Patch {
         self.with(name.as_ref(), Value::new(value).map(FieldChange::Set))
     }
 
-    /// Removes the field and the counter of this name. A concurrent set or add wins.
+    /// Removes the field and the counter of this name. A set or add that the coordinator has not seen survives.
     pub fn remove(self, name: impl AsRef<str>) -> Patch {
         self.with(name.as_ref(), Ok(FieldChange::Remove))
     }

@@ -47,7 +47,7 @@ const FORBIDDEN: ErrorResponse =
     (403, "the token lacks a permission, the request is cross-site, or a node without tokens rejects the Host");
 const UNKNOWN_NODE: ErrorResponse = (404, "no node has this name");
 const TOO_SLOW: ErrorResponse = (408, "the body took more than 30 s, or stalled while other requests needed memory");
-const CONFLICT: ErrorResponse = (409, "the operation ID was reused, or the key has too many siblings or bytes");
+const CONFLICT: ErrorResponse = (409, "the operation ID was reused, the key is too large, or an upgrade is unfinished");
 const EDIT_REJECTED: ErrorResponse =
     (409, "the value is not an integer, the sum would overflow, or the operation ID was reused");
 const BUSY: ErrorResponse = (409, "another Merkle tree is being built");
@@ -60,7 +60,7 @@ const ENCODED: ErrorResponse = (415, "the body has a Content-Encoding");
 const UNREADABLE: ErrorResponse = (500, "the node cannot read its data");
 const UNAVAILABLE: ErrorResponse =
     (503, "no quorum before the deadline, overloaded, writes stopped, starting or stopping");
-const UNKNOWN: ErrorResponse = (504, "the write to a linearizable key may or may not have been applied");
+const UNKNOWN: ErrorResponse = (504, "the patch or linearizable write may or may not have been applied");
 const FULL: ErrorResponse = (507, "the disk is full");
 
 const READ: &[ErrorResponse] = &[MALFORMED, UNREADABLE, UNAVAILABLE];

@@ -56,7 +56,7 @@ fn parse(key: Key, headers: &HeaderMap, body: &[u8]) -> Result<Patch> {
     let WriteOptions { mode: WriteMode::Blind, operation } =
         request::write_options(&key, headers, None, json.op_id.as_deref())?
     else {
-        return Err(ApiError::malformed("a patch has no context or precondition: omit it"));
+        return Err(ApiError::malformed("a patch has no context or precondition: send none"));
     };
     let set = |bytes: Vec<u8>| Value::new(bytes).map(FieldChange::Set).map_err(ServerError::from);
     let mut changes = Vec::new();

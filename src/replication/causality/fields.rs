@@ -122,7 +122,7 @@ impl VersionSet {
         Ok(())
     }
 
-    /// Of the siblings of a field, only the largest counts.
+    /// Returns the number of fields and their size in bytes, counting only the largest sibling of each.
     fn field_count_and_bytes(&self) -> (usize, usize) {
         let mut sizes = BTreeMap::new();
         for (version, value) in self.with_values() {
@@ -198,7 +198,7 @@ impl Target<'_> {
             }
             (FieldChange::Add(_) | FieldChange::SetCount(_), true, Some(value)) => {
                 self.counter.merge(value);
-                // A late add must not expose the later ones to a late remove. A time in the future is not inherited.
+                // Keep the newest timestamp that is not in the future, or a delayed remove could delete newer adds.
                 if version.written_at < later.end.max(later.start) {
                     self.written_at = self.written_at.max(version.written_at);
                 }

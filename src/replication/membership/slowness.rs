@@ -13,10 +13,10 @@ use sloop_wire::types::{CoreId, Instant, NodeId};
 
 use crate::ring::{CoreLags, LAG_PERIOD, LagReport, Lags, Layout, Member, Resource, Slowness, TOLERATED_LAG_MS};
 
-/// A lag is excessive if it exceeds this many times that of most other nodes by [`TOLERATED_LAG_MS`].
+/// The outlier threshold is this factor times the peers' median, plus [`TOLERATED_LAG_MS`].
 const OUTLIER_FACTOR: u32 = 3;
 
-/// Number of members with which a node compares itself. In a large cluster, it hears from so many per second.
+/// Number of members with which a node compares itself. In a large cluster, it hears from about this many per second.
 const COMPARED_MEMBERS: usize = 8;
 
 /// A core that has not reported for this long is idle.
@@ -46,7 +46,7 @@ pub(super) struct SlownessDetector {
 
 /// The round trip to the nearest node that shares a partition with this one, which is 0 within a region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Detour {
+pub(super) struct ReplicaRtt {
     pub(super) rtt: Duration,
     /// Includes an increase that is not confirmed yet, and so still looks like a lag to the cores.
     pub(super) upper_bound: Duration,
@@ -103,7 +103,12 @@ impl SlownessDetector {
     }
 
     /// Decides whether this node is slow.
-    pub(super) fn update(&mut self, now: Instant, is_up: impl Fn(NodeId) -> bool, detour: impl Fn() -> Detour) {
+    pub(super) fn update(
+        &mut self,
+        now: Instant,
+        is_up: impl Fn(NodeId) -> bool,
+        replica_rtt: impl Fn() -> ReplicaRtt,
+    ) {
         self.cores.retain(|_, (reported_at, _)| now.since(*reported_at) < MAX_REPORT_AGE);
         self.peers.retain(|(node, _)| is_up(*node));
         let expired = self.slow_peers.extract_if(.., |_, (heard_at, _)| now.since(*heard_at) > PEER_COOLDOWN);
@@ -112,7 +117,7 @@ impl SlownessDetector {
         if now >= self.slow_until {
             self.own = None;
         }
-        let excessive = Resource::ALL.into_iter().filter_map(|resource| self.excessive_lag(resource, &detour));
+        let excessive = Resource::ALL.into_iter().filter_map(|resource| self.excessive_lag(resource, &replica_rtt));
         // A core that does not run also notices its disk and its pings late.
         let weight = |slowness: &Slowness| if slowness.resource == Some(Resource::Cpu) { OUTLIER_FACTOR } else { 1 };
         match excessive.max_by_key(|slowness| slowness.lag() * weight(slowness)) {
@@ -120,7 +125,7 @@ impl SlownessDetector {
             None => self.excessive_since = None,
         }
         if let Some(own) = &mut self.own {
-            own.is_avoidable = own.lag() > detour().rtt;
+            own.is_avoidable = own.lag() > replica_rtt().rtt;
         }
         let standing = |slowness: Slowness| (slowness.is_avoidable, slowness.resource.is_some());
         if self.own.map(standing) != previous.map(standing) {
@@ -148,12 +153,12 @@ impl SlownessDetector {
         }
     }
 
-    fn excessive_lag(&self, resource: Resource, detour: impl Fn() -> Detour) -> Option<Slowness> {
+    fn excessive_lag(&self, resource: Resource, replica_rtt: impl Fn() -> ReplicaRtt) -> Option<Slowness> {
         let lags = self.cores.iter().filter_map(|(core, (_, lags))| Some((lags.sustained[resource as usize]?, *core)));
         let (lag_ms, core) = lags.max()?;
         let excess_ms = u32::from(lag_ms.checked_sub(TOLERATED_LAG_MS)?);
         let excess_ms = excess_ms.checked_sub(OUTLIER_FACTOR * u32::from(self.median_peer_lag_ms(resource)?))?;
-        let distance = if resource == Resource::Network { detour().upper_bound } else { Duration::ZERO };
+        let distance = if resource == Resource::Network { replica_rtt().upper_bound } else { Duration::ZERO };
         let slowness = Slowness { resource: Some(resource), core, lag_ms, is_avoidable: false };
         (u128::from(excess_ms) > distance.as_millis()).then_some(slowness)
     }
@@ -206,7 +211,7 @@ mod tests {
     struct Node {
         detector: SlownessDetector,
         now: Instant,
-        detour: Detour,
+        replica_rtt: ReplicaRtt,
     }
 
     impl Node {
@@ -215,14 +220,14 @@ mod tests {
             for (&lags, id) in peers.iter().zip(1..) {
                 detector.on_report(Instant(0), NodeId(id), LagReport { lags, slowness: None });
             }
-            Node { detector, now: Instant(0), detour: Detour::default() }
+            Node { detector, now: Instant(0), replica_rtt: ReplicaRtt::default() }
         }
 
         fn run(&mut self, lags: Lags, seconds: u32) -> Option<Slowness> {
             for _ in 0..2 * seconds {
                 self.now = self.now + LAG_PERIOD;
                 self.detector.on_core_lags(self.now, CoreId(0), CoreLags { sustained: lags, peak: lags });
-                self.detector.update(self.now, |_| true, || self.detour);
+                self.detector.update(self.now, |_| true, || self.replica_rtt);
             }
             self.detector.own
         }
@@ -241,13 +246,13 @@ mod tests {
     #[test]
     fn lone_replica_of_a_distant_region_is_not_worth_avoiding() {
         let rtt = Duration::from_millis(80);
-        let mut node = Node { detour: Detour { rtt, upper_bound: rtt }, ..Node::among(&[FAST, FAST]) };
+        let mut node = Node { replica_rtt: ReplicaRtt { rtt, upper_bound: rtt }, ..Node::among(&[FAST, FAST]) };
         assert_eq!(node.run(SLOW_NETWORK, 1), None);
         assert!(!node.run(SLOW_DISK, 1).unwrap().is_avoidable);
     }
 
     #[test]
-    fn relapse_doubles_the_hold() {
+    fn repeated_demotions_back_off() {
         let mut node = Node::among(&[FAST, FAST]);
         for (healthy_for, hold) in [(0, 20), (5, 40), (5, 80), (100, 20)] {
             node.run(FAST, healthy_for);

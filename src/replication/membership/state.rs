@@ -17,7 +17,7 @@ use super::persister::Persister;
 use super::rejection::NodeRejection;
 use super::rollback::CloneFilter;
 use super::round_trips::RoundTrips;
-use super::slowness::{Detour, SlownessDetector};
+use super::slowness::{ReplicaRtt, SlownessDetector};
 use super::timers::Env;
 use super::{admission, rollback};
 use crate::ids::ClusterVersion;
@@ -127,8 +127,9 @@ impl MembershipState {
 
     /// Decides whether this node is slow.
     pub(super) fn update_slowness(&mut self, now: Instant) {
-        let detour = || shortest_detour(&self.layouts.active().current, self.table.local_id(), &self.round_trips);
-        self.slowness.update(now, |node| self.detector.is_up(node), detour);
+        let replica_rtt =
+            || nearest_replica_rtt(&self.layouts.active().current, self.table.local_id(), &self.round_trips);
+        self.slowness.update(now, |node| self.detector.is_up(node), replica_rtt);
     }
 
     /// Pings the members with which this node has to exchange a round trip, a clock reading or news of slowness.
@@ -177,14 +178,14 @@ impl MembershipState {
     }
 }
 
-fn shortest_detour(layout: &Layout, me: NodeId, round_trips: &RoundTrips) -> Detour {
+fn nearest_replica_rtt(layout: &Layout, me: NodeId, round_trips: &RoundTrips) -> ReplicaRtt {
     let region = |node| layout.node(node).map(|node| node.region());
     let partitions = (0..layout.partitions()).map(Partition).filter(|partition| layout.is_replica(me, *partition));
     let others = || partitions.clone().flat_map(|partition| layout.replicas(partition)).filter(|node| *node != me);
     if others().any(|node| region(node) == region(me)) {
-        return Detour::default();
+        return ReplicaRtt::default();
     }
-    let detours =
-        others().map(|node| Detour { rtt: round_trips.rtt(node), upper_bound: round_trips.upper_bound(node) });
-    detours.min().unwrap_or(Detour { rtt: Duration::MAX, upper_bound: Duration::MAX })
+    let rtts =
+        others().map(|node| ReplicaRtt { rtt: round_trips.rtt(node), upper_bound: round_trips.upper_bound(node) });
+    rtts.min().unwrap_or(ReplicaRtt { rtt: Duration::MAX, upper_bound: Duration::MAX })
 }

@@ -111,7 +111,9 @@ impl Patch {
         }
         let sets = self.changes.iter().any(|(_, change)| matches!(change, FieldChange::Set(_)));
         if self.options.expiry.is_some() && !sets {
-            return Err(malformed("the patch has an expiry but sets no field, and counters never expire: omit it"));
+            return Err(malformed(
+                "the patch has an expiry but sets no field, and counters never expire: omit the expiry",
+            ));
         }
         Ok(())
     }

@@ -35,8 +35,8 @@ def check_generated_client():
     sys.path.insert(0, os.getcwd())
     from generated import Client
     from generated.api.cluster import cluster
-    from generated.api.keys import delete, edit, get, list_, put
-    from generated.models import WriteRequest
+    from generated.api.keys import delete, edit, get, list_, patch, put
+    from generated.models import PatchRequest, WriteRequest
     from generated.types import File
 
     client = Client(URL, raise_on_unexpected_status=True)
@@ -53,6 +53,9 @@ def check_generated_client():
     assert [entry.key for page in pages for entry in page.keys] == ["a b/c"]
     assert delete.sync("a b/c", client=client).tombstone
     assert get.sync("a b/c", client=client).found is False
+    assert patch.sync("cart", client=client, body=PatchRequest.from_dict({"set": {"a": "1"}, "add": {"n": 2}})).ok
+    cart = get.sync("cart", client=client)
+    assert cart.fields["a"] == "1" and cart.counters["n"] == 2
     assert edit.sync("=count", client=client, add=-2).sum_ == -2
     etag = get.sync_detailed("=count", client=client).headers["ETag"]
     assert put.sync("=count", client=client, body=File(io.BytesIO(b"0")), if_match=etag).ok
@@ -70,12 +73,15 @@ def check_with_schemathesis():
     # An edit needs either `add` or `touch`.
     next(one for one in document["paths"]["/kv/{key}"]["post"]["parameters"] if one["name"] == "add")["required"] = True
     # A linearizable key accepts fewer options.
-    for method in ["get", "put", "delete"]:
+    for method in ["get", "put", "patch", "delete"]:
         key = next(one for one in document["paths"]["/kv/{key}"][method]["parameters"] if one["name"] == "key")
         key["schema"]["pattern"] = "^[^=]"
     schemas = document["components"]["schemas"]
     for envelope in [schemas["WriteRequest"]["dependentSchemas"]["valueBase64"], schemas["DeleteRequest"]]:
         envelope["properties"]["context"] = {"enum": [None]}
+    # A patch needs at least one change, and may not name a field twice.
+    changes = {"set": {"a": "1"}, "setBase64": {"b": "AP8="}, "remove": ["c"], "add": {"d": -1}}
+    schemas["PatchRequest"] = {"type": "object", "enum": [changes]}
     Path("strict.json").write_text(json.dumps(document))
     run("schemathesis", "run", "strict.json", "--include-path-regex", "^/kv/|merkle", *options)
 

@@ -35,13 +35,13 @@ mod tests;
 struct Manual;
 
 pub use sloop_wire::message::{
-    ContextError, EditError, EditResult, Field, NodeInfo, OperationNumber, Precondition, QuorumReport, ServerError,
-    Sibling, VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
+    ContextError, EditError, EditResult, NodeInfo, OperationNumber, Precondition, QuorumReport, ServerError, Sibling,
+    VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
 };
 pub use sloop_wire::pager::{Cursor, CursorError};
 pub use sloop_wire::quorum::LOCAL_QUORUM;
 pub use sloop_wire::request::RequestTooLarge;
-pub use sloop_wire::types::{ClusterId, CoreId, Dot, DotList, Key, LengthError, OperationId, Value, WallTime};
+pub use sloop_wire::types::{ClusterId, CoreId, Dot, Key, LengthError, OperationId, Value, WallTime};
 
 pub use self::client::{Client, ReplicaState};
 pub use self::config::{ClientConfig, IntoAddrs};

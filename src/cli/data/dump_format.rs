@@ -13,8 +13,9 @@
 use base64::Engine as _;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use sloop_client::{Entry, Field, Key, Sibling, Value};
+use sloop_client::{Entry, Key, Sibling, Value};
 use sloop_control::http::fields::FieldName;
+use sloop_wire::message::Field;
 use sloop_wire::types::WallTime;
 
 use super::manifest::Manifest;

@@ -15,8 +15,9 @@ use flate2::read::MultiGzDecoder;
 use serde::Deserialize;
 use sloop_checker::linearizable::{Reply, Request};
 use sloop_checker::{AchievedLevel, Action, History, Outcome};
-use sloop_client::{Field, Key, Value};
+use sloop_client::{Key, Value};
 use sloop_loadgen::now;
+use sloop_wire::message::Field;
 use tokio::time::sleep;
 
 use crate::{Error, POLL_INTERVAL, Result, TestRun, redis_keys};

@@ -269,7 +269,7 @@ impl SimNode {
 
     fn shard(&self, id: CoreId, replaced: Vec<ReplacedOperation>, hints: Vec<(Key, Hint)>, env: &mut Env) -> Shard {
         let saved = self.saved_actors.get(id.index()).copied();
-        let (actor, counter) = saved.unwrap_or_else(|| (ActorId(env.rng.next_u64()), 0));
+        let (actor, counter) = saved.unwrap_or_else(|| (ActorId::new(self.id(), env.rng.next_u64()), 0));
         let acceptors = self.decode_entries(keyspace::ACCEPTOR_PREFIX, keyspace::decode_acceptor).into_iter();
         let shard_config = ShardConfig {
             interpreter: Some(&SimInterpreter),
@@ -277,7 +277,7 @@ impl SimNode {
             core: id,
             actor,
             counter,
-            spare_actor: ActorId(env.rng.next_u64()),
+            spare_actor: ActorId::new(self.id(), env.rng.next_u64()),
             view: Arc::new(View::standalone(&self.name, self.cores, env.config.partitions)),
             dedup_entries: replaced,
             dedup_capacity: env.config.store.dedup_capacity,

@@ -326,7 +326,7 @@ impl SimWorker {
         if !is_durable {
             store.wal.fail(write.segment, env.rng.inner());
             self.unsynced.clear();
-            self.driver.on_write_failed(ActorId(env.rng.next_u64()));
+            self.driver.on_write_failed(ActorId::new(self.driver.shard.view().me, env.rng.next_u64()));
             return self.drain_inputs(env);
         }
         store.wal.sync_segment(write.segment);

@@ -14,7 +14,7 @@ use crate::harness::{NodeBuilder, TestNode, base64, eventually, list_files};
 use crate::redis::RedisClient;
 
 /// The CRC-32C of each release's files. Never change an entry: users have such data, so fix the code that reads it.
-const CHECKSUMS: &[(&str, u32)] = &[("0.1.0", 0xe6f54cc9), ("0.2.0", 0x5a24ce70)];
+const CHECKSUMS: &[(&str, u32)] = &[("0.1.0", 0xe6f54cc9), ("0.2.0", 0x5a24ce70), ("0.3.0", 0xb07c5bff)];
 
 /// The contents of `expected.json`.
 #[derive(Deserialize)]

@@ -1,21 +1,34 @@
 //! Proves that a key is absent without blocking, so that the first write of a key needs no reader thread.
 //!
 //! fjall has no read that stops at its block cache, and its list of tables is locked during fsyncs. Each keyspace
-//! therefore has a second list, which finds a key's Bloom filter blocks in that cache, and pins as many as its budget
-//! allows. ScyllaDB also keeps its filters in memory up to a limit (scylladb#17771).
+//! therefore has a second list, which pins as many Bloom filters as its budget allows, and looks for the blocks of the
+//! others in that cache. ScyllaDB also keeps its filters in memory up to a limit (scylladb#17771).
 //!
 //! Invariant: when an ingestion returns, the list covers its tables. A merge adds no keys, so a list from before it is
 //! still correct.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use sloop_store::{PartitionKey, TreeId, TreeMap};
 
 use super::internals::TableFilters;
 use super::{Lsm, Tree};
 
-/// The filters of one keyspace, or `None` until its first update.
-pub(super) type KeyspaceFilters = Arc<RwLock<Option<TableFilters>>>;
+/// The filters of one keyspace.
+#[derive(Default)]
+pub(super) struct KeyspaceFilters {
+    /// `None` until the first update. No I/O holds this lock, so a worker rarely finds it taken.
+    current: RwLock<Option<Arc<TableFilters>>>,
+    /// Held during an update, so that an older list cannot replace a newer one.
+    update: Mutex<()>,
+}
+
+impl KeyspaceFilters {
+    /// Returns the current list.
+    pub(super) fn get(&self) -> Option<Arc<TableFilters>> {
+        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
 
 /// A handle to the Bloom filters of a store. It is cheap to clone, and does not keep the store open.
 #[derive(Clone)]
@@ -24,7 +37,7 @@ pub struct BloomFilters {
     /// The memory for the pinned filters of each tree, in bytes.
     tree_budget: u64,
     /// The filters of each tree's current keyspace, indexed by [`TreeId`].
-    trees: Arc<[RwLock<KeyspaceFilters>]>,
+    trees: Arc<[RwLock<Arc<KeyspaceFilters>>]>,
 }
 
 impl BloomFilters {
@@ -34,15 +47,15 @@ impl BloomFilters {
     }
 
     /// Returns whether the filters in memory prove that the store lacks a key. It never waits for the disk. If
-    /// a filter is not cached, it returns false, and reading the key then caches the filter.
+    /// a filter is not in memory, it returns false, and reading the key then loads the filter.
     pub fn excludes(&self, key: &PartitionKey) -> bool {
         let Ok(keyspace) = self.trees[self.map.tree_of(key.partition).index()].try_read() else { return false };
-        let Ok(tables) = keyspace.try_read() else { return false };
+        let Ok(tables) = keyspace.current.try_read() else { return false };
         tables.as_ref().is_some_and(|tables| tables.excludes(&key.data_key()))
     }
 
     /// Switches to the filters of a tree's new keyspace. Writes to the tree must be blocked.
-    pub(super) fn set(&self, id: TreeId, filters: &KeyspaceFilters) {
+    pub(super) fn set(&self, id: TreeId, filters: &Arc<KeyspaceFilters>) {
         *self.trees[id.index()].write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(filters);
     }
 }
@@ -57,15 +70,16 @@ impl Lsm {
 impl Tree {
     /// Returns the size of the tree's filters, and that of the pinned ones, in bytes.
     pub(super) fn filter_bytes(&self) -> (u64, u64) {
-        let filters = self.generation.filters.read().unwrap_or_else(PoisonError::into_inner);
-        filters.as_ref().map(TableFilters::bytes).unwrap_or_default()
+        self.generation.filters.get().map(|filters| filters.bytes()).unwrap_or_default()
     }
 
     /// Updates the filters of this handle's keyspace after its tables have changed.
     pub(super) fn update_filters(&self) {
-        // The tables are listed under the lock, so that an older list cannot replace a newer one.
-        let mut filters = self.generation.filters.write().unwrap_or_else(PoisonError::into_inner);
-        *filters = Some(TableFilters::read(&self.data, filters.take(), self.lsm.filters.tree_budget));
+        let filters = &self.generation.filters;
+        let _update = filters.update.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous = filters.get();
+        let next = TableFilters::read(&self.data, previous.as_deref(), self.lsm.filters.tree_budget);
+        *filters.current.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(next));
     }
 }
 
@@ -147,6 +161,43 @@ mod tests {
             assert_eq!(stats.pinned_filter_bytes, stats.filter_bytes.min(budget));
             assert!(stats.filter_bytes > 5_000);
         }
+    }
+
+    #[test]
+    fn one_read_pins_the_whole_filter_of_a_table() {
+        let (_dir, lsm) = new_lsm();
+        put(&lsm, 0..8_000);
+        assert_eq!(lsm.stats().pinned_filter_bytes, 0);
+        assert!(lsm.get(&nth_key(0)).unwrap().is_some());
+        let stats = lsm.stats();
+        assert_eq!(stats.pinned_filter_bytes, stats.filter_bytes);
+        assert!(stats.filter_bytes > 3 * 4_096, "the filter has several blocks");
+    }
+
+    #[test]
+    fn corrupt_filter_causes_no_false_negatives() {
+        let (dir, lsm) = new_lsm();
+        put(&lsm, 0..8_000);
+        let path = only_tree(&lsm).files().remove(0).path;
+        lsm.close().unwrap();
+        let mut table = std::fs::read(&path).unwrap();
+        // A full filter block starts with fjall's magic number, the filter type, the hash type and the size in bits.
+        let header = [b"LSM\x03\0\0", &(8 * 4_096_u64).to_le_bytes()[..]].concat();
+        let start = table.windows(header.len()).position(|bytes| bytes == header).unwrap();
+        table[start + 100..][..1_000].fill(0);
+        std::fs::write(&path, table).unwrap();
+
+        let lsm = open(&dir).unwrap();
+        let mut errors = 0;
+        for key in (0..8_000).map(nth_key) {
+            assert!(!lsm.filters().excludes(&key));
+            match lsm.get(&key) {
+                Ok(versions) => assert!(versions.is_some()),
+                Err(error) => errors += usize::from(error.is_corruption()),
+            }
+        }
+        assert!((1..4_000).contains(&errors), "{errors} errors");
+        assert_eq!(lsm.stats().pinned_filter_bytes, 0);
     }
 
     #[test]

@@ -23,12 +23,12 @@ const COMPLETE_KEY: &[u8] = b"mcomplete";
 pub(super) struct Generation {
     number: u64,
     deleted: OnceLock<Keyspace>,
-    pub(super) filters: KeyspaceFilters,
+    pub(super) filters: Arc<KeyspaceFilters>,
 }
 
 impl Generation {
     fn new(number: u64) -> Arc<Generation> {
-        Arc::new(Generation { number, deleted: OnceLock::new(), filters: KeyspaceFilters::default() })
+        Arc::new(Generation { number, deleted: OnceLock::new(), filters: Arc::default() })
     }
 }
 

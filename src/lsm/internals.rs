@@ -5,7 +5,7 @@
 //! on-disk format in `manifest.rs`, when upgrading them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,13 +14,13 @@ use std::{fs, io};
 use fjall::{AbstractTree, Database, DatabaseBuilder, Keyspace, KvSeparationOptions, Slice};
 use lsm_tree::compaction::{MoveDown, PullDown};
 use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
+use lsm_tree::table::block::Header;
 use lsm_tree::table::block::decoder::ParsedItem;
-use lsm_tree::table::filter::block::FilterBlock;
-use lsm_tree::table::filter::standard_bloom::Builder as BloomBuilder;
-use lsm_tree::table::{Block, BlockOffset, IndexBlock};
+use lsm_tree::table::filter::standard_bloom::{Builder as BloomBuilder, StandardBloomFilterReader};
+use lsm_tree::table::{Block, BlockHandle, IndexBlock};
 use lsm_tree::{
-    AnyIngestion, AnyTree, BlobFile, Cache, Config, KeyRange, SeqNo, SequenceNumberCounter, Table, TableId, TreeId,
-    ValueType,
+    AnyIngestion, AnyTree, BlobFile, Cache, CompressionType, Config, KeyRange, SeqNo, SequenceNumberCounter, Table,
+    TableId, TreeId, ValueType,
 };
 
 use super::error::error;
@@ -51,15 +51,19 @@ pub(super) struct Merged {
 pub(super) struct TableFilters {
     cache: Arc<Cache>,
     tree: TreeId,
-    runs: Vec<Vec<TableFilter>>,
+    runs: Vec<Vec<Arc<TableFilter>>>,
 }
 
 struct TableFilter {
     id: TableId,
+    path: Arc<PathBuf>,
     keys: KeyRange,
     bytes: u64,
     /// Whether the filter fits into the budget.
     may_pin: bool,
+    /// The contents of all blocks, or `None` if one is unreadable. The first read of the table sets it, so neither
+    /// startup nor a merge has to load filters. One allocation avoids rounding each block up to 5 KiB.
+    pinned: OnceLock<Option<Box<[u8]>>>,
     /// The blocks of the filter, or none if the table has no index of them or it cannot be read. The index is decoded
     /// once, because every new key searches it.
     partitions: Box<[FilterPartition]>,
@@ -67,34 +71,66 @@ struct TableFilter {
 
 struct FilterPartition {
     last_key: Box<[u8]>,
-    offset: BlockOffset,
-    /// Set once a read has cached the block, so neither a start nor a merge has to load filters.
-    pinned: OnceLock<FilterBlock>,
+    block: BlockHandle,
+    /// The position of the block's contents in the pinned filter.
+    range: Range<usize>,
+}
+
+impl TableFilter {
+    fn read(table: &Table, may_pin: bool) -> TableFilter {
+        TableFilter {
+            id: table.id(),
+            path: Arc::clone(&table.path),
+            keys: table.metadata.key_range.clone(),
+            bytes: table.filter_size().into(),
+            may_pin,
+            pinned: OnceLock::new(),
+            partitions: read_filter_index(table).unwrap_or_default(),
+        }
+    }
+
+    /// Loads the filter if it fits into the budget. An unreadable one is not retried: lookups then go through the
+    /// block cache, and report the error.
+    fn pin(&self) {
+        if self.may_pin
+            && !self.partitions.is_empty()
+            && self.pinned.get().is_none()
+            && let Ok(file) = fs::File::open(&*self.path)
+        {
+            self.pinned.get_or_init(|| self.read_blocks(&file).ok());
+        }
+    }
+
+    fn read_blocks(&self, file: &fs::File) -> lsm_tree::Result<Box<[u8]>> {
+        let mut contents = Vec::with_capacity(self.partitions.last().map_or(0, |partition| partition.range.end));
+        for partition in &self.partitions {
+            contents.extend_from_slice(&Block::from_file(file, partition.block, CompressionType::None)?.data);
+        }
+        Ok(contents.into())
+    }
+
+    fn pinned(&self) -> Option<&[u8]> {
+        self.pinned.get()?.as_deref()
+    }
 }
 
 impl TableFilters {
     /// Lists the current tables, and reads the filter indexes that `previous` lacks. Up to `budget` bytes of filters
     /// may be pinned, newest first: every lookup checks all runs, and the newest are the smallest.
-    pub(super) fn read(data: &Keyspace, previous: Option<TableFilters>, budget: u64) -> TableFilters {
-        let previous = previous.into_iter().flat_map(|previous| previous.runs).flatten();
-        let readable = previous.filter(|table| !table.partitions.is_empty());
-        let mut known: BTreeMap<_, _> = readable.map(|table| (table.id, table)).collect();
+    pub(super) fn read(data: &Keyspace, previous: Option<&TableFilters>, budget: u64) -> TableFilters {
+        let previous = previous.into_iter().flat_map(|previous| &previous.runs).flatten();
+        let readable = previous.filter(|filter| !filter.partitions.is_empty());
+        let known: BTreeMap<_, _> = readable.map(|filter| (filter.id, filter)).collect();
         let mut runs = Vec::new();
         let mut total_bytes = 0;
         for run in data.tree.current_version().iter_levels().flat_map(|level| level.iter()) {
             let tables = run.iter().map(|table| {
-                let mut filter = known.remove(&table.id()).unwrap_or_else(|| TableFilter {
-                    id: table.id(),
-                    keys: table.metadata.key_range.clone(),
-                    bytes: table.filter_size().into(),
-                    may_pin: false,
-                    partitions: read_filter_index(table).unwrap_or_default(),
-                });
-                total_bytes += filter.bytes;
-                if filter.may_pin && total_bytes > budget {
-                    filter.partitions.iter_mut().for_each(|partition| drop(partition.pinned.take()));
+                total_bytes += u64::from(table.filter_size());
+                let may_pin = total_bytes <= budget;
+                match known.get(&table.id()) {
+                    Some(filter) if filter.may_pin == may_pin => Arc::clone(filter),
+                    _ => Arc::new(TableFilter::read(table, may_pin)),
                 }
-                TableFilter { may_pin: total_bytes <= budget, ..filter }
             });
             runs.push(tables.collect());
         }
@@ -111,29 +147,29 @@ impl TableFilters {
     /// Returns the tables whose range contains a key, newest first.
     fn tables_of(&self, key: &[u8]) -> impl DoubleEndedIterator<Item = &TableFilter> {
         let next = self.runs.iter().filter_map(|run| run.get(run.partition_point(|table| **table.keys.max() < *key)));
-        next.filter(|table| **table.keys.min() <= *key)
+        next.map(Arc::as_ref).filter(|table| **table.keys.min() <= *key)
     }
 
     /// Returns whether a table's filter has the key, or `None` if its block is not in memory.
     fn may_contain(&self, table: &TableFilter, key: &[u8], hash: u64) -> Option<bool> {
         let index = table.partitions.partition_point(|partition| *partition.last_key < *key);
         let partition = table.partitions.get(index)?;
-        if let Some(block) = partition.pinned.get() {
-            return block.maybe_contains_hash(hash).ok();
-        }
-        let block = FilterBlock::new(self.cache.get_block((self.tree, table.id).into(), partition.offset)?);
-        let block = if table.may_pin { partition.pinned.get_or_init(|| block) } else { &block };
-        block.maybe_contains_hash(hash).ok()
+        let cached;
+        let contents = match table.pinned() {
+            Some(pinned) => pinned.get(partition.range.clone())?,
+            None => {
+                cached = self.cache.get_block((self.tree, table.id).into(), partition.block.offset())?;
+                &cached.data
+            }
+        };
+        Some(StandardBloomFilterReader::new(contents).ok()?.contains_hash(hash))
     }
 
-    /// Returns the size of all filters, and that of their pinned blocks, in bytes.
+    /// Returns the size of all filters, and that of the pinned ones, in bytes.
     pub(super) fn bytes(&self) -> (u64, u64) {
         let tables = || self.runs.iter().flatten();
-        let pinned = tables().filter(|table| table.may_pin).map(|table| {
-            let blocks = table.partitions.iter().filter(|partition| partition.pinned.get().is_some()).count();
-            table.bytes * blocks as u64 / table.partitions.len().max(1) as u64
-        });
-        (tables().map(|table| table.bytes).sum(), pinned.sum())
+        let pinned = tables().filter(|table| table.pinned().is_some());
+        (tables().map(|table| table.bytes).sum(), pinned.map(|table| table.bytes).sum())
     }
 }
 
@@ -143,13 +179,16 @@ fn read_filter_index(table: &Table) -> Option<Box<[FilterPartition]>> {
     let file = fs::File::open(&*table.path).ok()?;
     let block = Block::from_file(&file, table.regions.filter_tli?, table.metadata.index_block_compression).ok()?;
     let index = IndexBlock::new(block);
-    let handles = index.iter().map(|item| item.materialize(index.as_slice()));
-    let partitions = handles.map(|handle| FilterPartition {
-        last_key: Box::from(&**handle.end_key()),
-        offset: handle.offset(),
-        pinned: OnceLock::new(),
-    });
-    Some(partitions.collect())
+    let mut partitions = Vec::new();
+    let mut start = 0;
+    for item in index.iter() {
+        let handle = item.materialize(index.as_slice());
+        let end = start + (handle.size() as usize).checked_sub(Header::serialized_len())?;
+        let last_key = Box::from(&**handle.end_key());
+        partitions.push(FilterPartition { last_key, block: handle.into_inner(), range: start..end });
+        start = end;
+    }
+    Some(partitions.into())
 }
 
 /// Returns a builder for a database without background threads. fjall's own worker would compact whether or not the
@@ -196,32 +235,33 @@ pub(super) fn remove_files(data: &Keyspace) -> fjall::Result<()> {
 }
 
 impl Tree {
-    /// Returns what the filters in memory say about a key, for each table whose range contains it.
-    fn check_filters(&self, key: &[u8], hash: u64) -> Vec<(TableId, bool)> {
-        let filters = self.generation.filters.try_read();
-        let Ok(Some(filters)) = filters.as_deref() else { return Vec::new() };
-        filters.tables_of(key).filter_map(|table| Some((table.id, filters.may_contain(table, key, hash)?))).collect()
+    /// Pins the filters of the tables whose range contains a key, and returns whether each table may contain it. Leaves
+    /// out the filters that are not in memory.
+    fn pin_and_check_filters(&self, key: &[u8], hash: u64) -> Vec<(TableId, bool)> {
+        let mut matches = Vec::new();
+        if let Some(filters) = self.generation.filters.get() {
+            for table in filters.tables_of(key) {
+                table.pin();
+                matches.extend(filters.may_contain(table, key, hash).map(|is_match| (table.id, is_match)));
+            }
+        }
+        matches
     }
 
     /// Reads a value like `Keyspace::get`, but asks the filters in memory, which the tables would load again. All
     /// writes are ingested, so fjall's memtable is empty.
     pub(super) fn read_value(&self, key: &[u8]) -> fjall::Result<Option<Slice>> {
         let hash = BloomBuilder::get_hash(key);
-        let verdicts = self.check_filters(key, hash);
+        let matches = self.pin_and_check_filters(key, hash);
         let version = self.data.tree.current_version();
         for table in version.iter_levels().flat_map(|level| level.iter()).filter_map(|run| run.get_for_key(key)) {
-            let entry = match verdicts.iter().find(|(id, _)| *id == table.id()) {
+            let entry = match matches.iter().find(|(id, _)| *id == table.id()) {
                 Some((_, false)) => None,
                 Some((_, true)) => {
                     let next = table.range(Slice::from(key)..).next().transpose()?;
                     next.filter(|entry| *entry.key.user_key == *key)
                 }
-                None => {
-                    let entry = table.get(key, SeqNo::MAX, hash)?;
-                    // This pins the block that the table has loaded, before the cache evicts it.
-                    self.check_filters(key, hash);
-                    entry
-                }
+                None => table.get(key, SeqNo::MAX, hash)?,
             };
             let Some(entry) = entry else { continue };
             return match entry.key.value_type {

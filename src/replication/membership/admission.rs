@@ -75,7 +75,7 @@ impl PersistedState {
     }
 
     /// Raises the cluster version of an old data directory to the lowest at which this build runs. That is safe only if
-    /// the whole cluster has been stopped, which [`LastBoot::check_restart`] checks before the state is written again.
+    /// no member of the same cluster still runs at the old version.
     #[must_use]
     pub fn upgraded(mut self) -> PersistedState {
         self.members.version = self.members.version.max(ClusterVersion::PREVIOUS);

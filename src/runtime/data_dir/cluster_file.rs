@@ -23,9 +23,7 @@ const FILE: &str = "cluster";
 /// Fails if the file is unreadable, corrupt or in an unsupported format.
 pub fn read(dir: &Path) -> Result<Option<PersistedState>, DataDirError> {
     let path = dir.join(FILE);
-    read_optional(&path)?
-        .map(|bytes| envelope::decode(MAGIC, &path, &bytes, get_persisted_state).map(PersistedState::upgraded))
-        .transpose()
+    read_optional(&path)?.map(|bytes| envelope::decode(MAGIC, &path, &bytes, get_persisted_state)).transpose()
 }
 
 /// Writes the membership state atomically and fsyncs it.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::world::World;
-use super::{SEEDS, last_boot_of, seconds};
+use super::{SEEDS, last_boot_of, seconds, try_join};
 use crate::ids::ClusterVersion;
 use crate::membership::{AdminCommand, CommandError, Input, MembershipEvent, NodeRejection};
 
@@ -128,10 +128,11 @@ fn upgraded_copy_does_not_stop_the_original() {
 }
 
 #[test]
-fn restart_that_skips_a_release_is_rejected() {
+fn restart_or_join_that_skips_a_release_is_rejected() {
     let world = World::cluster(1, 3);
     let mut state = world.cluster_state(1);
     state.members.version = ClusterVersion::FIRST;
     let rejection = NodeRejection::SkippedRelease { version: ClusterVersion::FIRST };
-    assert_eq!(last_boot_of(&world, 0).check_restart(&state), Err(rejection));
+    assert_eq!(last_boot_of(&world, 0).check_restart(&state), Err(rejection.clone()));
+    assert_eq!(try_join("new", ([127, 0, 0, 1], 7_700).into(), state), Err(rejection));
 }

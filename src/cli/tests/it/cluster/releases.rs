@@ -135,27 +135,41 @@ fn recorded_files_are_unchanged() {
     assert_eq!(releases.len(), CHECKSUMS.len(), "a release is missing");
 }
 
+/// Returns a stopped cluster with the data directories of a release.
+fn recorded_cluster(release: &Path) -> TestCluster {
+    // A periodic scrub could correct a Merkle tree before the test sees the mismatch.
+    let mut cluster = TestCluster::empty(&["--scrub-interval", "never", "--anti-entropy-interval", "200ms"]);
+    cluster.cores = MIXED_CORES;
+    let archive = File::open(release.join("cluster.tar.gz")).unwrap();
+    tar::Archive::new(GzDecoder::new(archive)).unpack(cluster.path("")).unwrap();
+    for _ in 0..3 {
+        let node = cluster.add_stopped();
+        node.addrs = node.addrs.with_redis();
+    }
+    cluster
+}
+
+#[test]
+fn nodes_that_skip_a_release_wait_for_all_members_without_changing_their_data() {
+    let cluster = recorded_cluster(&releases()[0]);
+    let files = || list_files(&cluster.data_dir(0)).iter().map(|path| fs::read(path).unwrap()).collect::<Vec<_>>();
+    let before = files();
+    let n0 = cluster.spawn(0);
+    n0.wait_for_log("this upgrade skips a release");
+    let n1 = cluster.spawn(1);
+    n0.wait_for_log("waiting for n2:");
+    n1.wait_for_log("waiting for n2:");
+    assert!(files() == before, "the old release can no longer start");
+}
+
 #[test]
 fn cluster_starts_on_data_of_every_release() {
     for release in releases() {
         let expected = Expected::load(&release);
-        // A periodic scrub could correct a Merkle tree before the test sees the mismatch.
-        let mut cluster = TestCluster::empty(&["--scrub-interval", "never", "--anti-entropy-interval", "200ms"]);
-        cluster.cores = MIXED_CORES;
-        let archive = File::open(release.join("cluster.tar.gz")).unwrap();
-        tar::Archive::new(GzDecoder::new(archive)).unpack(cluster.path("")).unwrap();
-        for _ in 0..3 {
-            let node = cluster.add_stopped();
-            node.addrs = node.addrs.with_redis();
-        }
-
-        // The hints are counted before any request, because reading a linearizable key can add one.
-        cluster.start(0);
-        cluster.start(1);
-        eventually("the hints are loaded", || cluster.sum("sloop_hints") >= expected.hints);
-
-        // n2 still has values that were replaced or deleted while it was down.
-        cluster.start(2);
+        // n2 still has values that were replaced or deleted while it was down. Its hints are counted before any
+        // request, because reading a linearizable key can add one.
+        let mut cluster = recorded_cluster(&release);
+        cluster.start_all();
         cluster.wait_until_stable();
         eventually("the hints are delivered", || cluster.sum("sloop_hints_delivered_total") >= expected.hints);
         cluster.wait_for_hint_delivery();

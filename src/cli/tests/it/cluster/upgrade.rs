@@ -90,7 +90,8 @@ impl LoadedCluster {
     }
 }
 
-/// A rolling upgrade is rejected and changes nothing, but one of the stopped cluster works.
+/// A rolling upgrade is rejected and changes nothing, even if no member responds at first. One of the stopped cluster
+/// works.
 fn skip_a_release(mut cluster: TestCluster, old: &Path, new: &Path) {
     cluster.sloop(0, &["put", "k", "value"]).ok();
     cluster.stop(0);
@@ -99,11 +100,16 @@ fn skip_a_release(mut cluster: TestCluster, old: &Path, new: &Path) {
         let exit = cluster.expect_failure_on(0, &data_dir);
         assert!(exit.stderr.contains("only with the previous one"), "{}", exit.stderr);
     }
+    cluster.stop(1);
+    cluster.stop(2);
+    let alone = cluster.spawn(0);
+    alone.wait_for_log("this upgrade skips a release");
     cluster.local.config.program = old.into();
+    cluster.start(1);
+    assert!(alone.wait().stderr.contains("only with the previous one"));
     cluster.start(0);
-    for index in 0..3 {
-        cluster.stop(index);
-    }
+    cluster.stop(0);
+    cluster.stop(1);
     cluster.local.config.program = new.into();
     cluster.start_all();
     cluster.wait_until_stable();

@@ -1,0 +1,81 @@
+//! The first start on a data directory whose cluster version is older than any at which this build runs.
+//!
+//! The node has to raise that version, which would split the cluster if any member still ran an old release. Silence
+//! does not show that a member has stopped, so the nodes wait for each other.
+
+use std::collections::BTreeSet;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+
+use sloop_replication::ids::ClusterVersion;
+use sloop_replication::membership::{ClusterState, MemberRecord, MemberTable, NodeRejection, PersistedState};
+use sloop_runtime::log_limit::LogLimit;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::{QUERY_INTERVAL, StartupConfig, StartupError, local_identity};
+use crate::bootstrap::BootstrapServer;
+use crate::dns::Resolver;
+use crate::member_rpc;
+
+/// Returns the highest cluster version that any member has started to finalize.
+pub(super) fn proposed_version(members: &MemberTable) -> ClusterVersion {
+    members.iter().map(|member| member.min_version).fold(ClusterVersion::FIRST, Ord::max)
+}
+
+/// Waits until all other members are waiting too, or one of them has raised the cluster version.
+///
+/// # Errors
+/// [`NodeRejection::SkippedRelease`] if a member is running at the old version.
+pub(super) async fn wait_for_members(
+    config: &StartupConfig,
+    state: &PersistedState,
+    resolver: &Resolver,
+    sockets: (&TcpListener, &UdpSocket),
+) -> Result<(), StartupError> {
+    // The response has no member record, so that a node with an empty disk does not bootstrap a cluster with this one.
+    let (_, response) = watch::channel(ClusterState { up: vec![state.me], ..ClusterState::default() });
+    let identity = (config.name.as_str(), local_identity(config, None));
+    let server = BootstrapServer::new(sockets, identity, response, watch::channel(None).0)?;
+    tokio::select! {
+        result = poll_members(config, state, resolver) => result,
+        never = server.serve() => match never {},
+    }
+}
+
+async fn poll_members(config: &StartupConfig, state: &PersistedState, resolver: &Resolver) -> Result<(), StartupError> {
+    let identity = local_identity(config, Some(state.cluster));
+    let mut log_limit = LogLimit::per_minute(state.members.len());
+    loop {
+        let mut missing: Vec<&MemberRecord> =
+            state.members.iter().filter(|member| member.node != state.me && !member.is_removed()).collect();
+        let known = missing.iter().map(|member| member.boot.address);
+        let addresses: BTreeSet<SocketAddr> = known.chain(resolver.addresses()).collect();
+        for (_, response) in member_rpc::query_nodes(&identity, addresses).join_all().await {
+            let Ok(other) = response else { continue };
+            if other.cluster.is_some() {
+                let version = proposed_version(&other.members);
+                if version < ClusterVersion::PREVIOUS {
+                    return Err(NodeRejection::SkippedRelease { version }.into());
+                }
+                return Ok(());
+            }
+            if other.members.is_empty() {
+                missing.retain(|member| !other.up.contains(&member.node));
+            }
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let names = missing.iter().map(|member| &*member.name).collect::<Vec<_>>().join(", ");
+        if log_limit.admit(names.clone()).is_some() {
+            tracing::warn!(
+                "waiting for {names}: the data is at cluster version {}, so this upgrade skips a release, and all \
+                 nodes must start with the new one. If a node is lost, go back to the old release and remove it first \
+                 (docs/operating/upgrade.md)",
+                proposed_version(&state.members)
+            );
+        }
+        resolver.refresh();
+        sleep(QUERY_INTERVAL).await;
+    }
+}

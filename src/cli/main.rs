@@ -12,8 +12,13 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// with the default delay.
 const PURGE_DELAY_MS: c_long = 10;
 
+/// How many full pages of each size class a thread keeps to itself. Other threads cannot reuse what they free in such a
+/// page, and the reader threads constantly free each other's blocks.
+const RETAINED_FULL_PAGES: c_long = 0;
+
 fn main() -> ExitCode {
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, PURGE_DELAY_MS);
+    mimalloc::option_set(mimalloc::sys::mi_option_page_full_retain, RETAINED_FULL_PAGES);
     sloop_cli::main(std::env::args_os())
 }
 

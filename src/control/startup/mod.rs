@@ -161,7 +161,7 @@ pub async fn plan(
     let state = cluster_file::read(&config.data_dir)?.filter(|state| identity.is_some() || state.layout.is_some());
     if let Some(state) = &state {
         check_data_dir(config, state, identity.as_ref())?;
-        if skipped_release::proposed_version(&state.members) < ClusterVersion::PREVIOUS {
+        if state.members.version() < ClusterVersion::PREVIOUS {
             skipped_release::wait_for_members(config, state, &resolver, sockets).await?;
         }
     }

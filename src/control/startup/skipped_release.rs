@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
 use sloop_replication::ids::ClusterVersion;
-use sloop_replication::membership::{ClusterState, MemberRecord, MemberTable, NodeRejection, PersistedState};
+use sloop_replication::membership::{ClusterState, MemberRecord, NodeRejection, PersistedState};
 use sloop_runtime::log_limit::LogLimit;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -16,11 +16,6 @@ use super::{QUERY_INTERVAL, StartupConfig, StartupError, local_identity};
 use crate::bootstrap::BootstrapServer;
 use crate::dns::Resolver;
 use crate::member_rpc;
-
-/// Returns the highest cluster version that any member has started to finalize.
-pub(super) fn proposed_version(members: &MemberTable) -> ClusterVersion {
-    members.iter().map(|member| member.min_version).fold(ClusterVersion::FIRST, Ord::max)
-}
 
 /// Waits until all other members are waiting too, or one of them has raised the cluster version.
 ///
@@ -53,7 +48,7 @@ async fn poll_members(config: &StartupConfig, state: &PersistedState, resolver: 
         for (_, response) in member_rpc::query_nodes(&identity, addresses).join_all().await {
             let Ok(other) = response else { continue };
             if other.cluster.is_some() {
-                let version = proposed_version(&other.members);
+                let version = other.members.version();
                 if version < ClusterVersion::PREVIOUS {
                     return Err(NodeRejection::SkippedRelease { version }.into());
                 }
@@ -72,7 +67,7 @@ async fn poll_members(config: &StartupConfig, state: &PersistedState, resolver: 
                 "waiting for {names}: the data is at cluster version {}, so this upgrade skips a release, and all \
                  nodes must start with the new one. If a node is lost, go back to the old release and remove it first \
                  (docs/operating/upgrade.md)",
-                proposed_version(&state.members)
+                state.members.version()
             );
         }
         resolver.refresh();

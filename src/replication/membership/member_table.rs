@@ -354,6 +354,11 @@ impl Default for MemberTable {
 }
 
 impl MemberTable {
+    /// Returns the cluster version, whose formats the members may write.
+    pub fn version(&self) -> ClusterVersion {
+        self.version
+    }
+
     /// Returns the record of a node, or `None` if it never joined.
     pub fn get(&self, node: NodeId) -> Option<&MemberRecord> {
         self.records.get(&node)

@@ -90,7 +90,8 @@ pub struct InsufficientMemory {
 impl MemoryBudget {
     /// Divides `bytes`, less a fixed 16 MiB, among `cores` workers: 55% for memtables and cached keys (including up to
     /// 40% for unflushed data), up to 10% for fjall's block cache, 10% each for requests and responses, and 5% for
-    /// deduplication. Bloom filters, connections, hints and the allocator take what they need from the cached keys.
+    /// deduplication. Bloom filters (up to a third), connections, hints and the allocator take what they need from the
+    /// cached keys.
     ///
     /// # Errors
     /// If there is less than [`MIN_BYTES_PER_CORE`] for each worker.
@@ -100,7 +101,6 @@ impl MemoryBudget {
             return Err(InsufficientMemory { given: bytes, needed, cores });
         }
         let resident_bytes = bytes / 10 * 9;
-        let filter_bytes = bytes / 3;
         let bytes = bytes - FIXED_BYTES;
         let per_core = bytes / u64::from(cores);
         let max_memtable_bytes = per_core * 2 / 5;
@@ -112,7 +112,7 @@ impl MemoryBudget {
             max_queue_bytes: flush_bytes.min(MAX_QUEUE_BYTES),
             cache_bytes: per_core * 55 / 100,
             block_cache_bytes: (bytes - LARGE_VALUE_BYTES) / 10,
-            filter_bytes,
+            filter_bytes: bytes / 3,
             max_request_bytes: (per_core / 10).min(MAX_REQUEST_BYTES) as usize,
             max_response_bytes: per_core / 10,
             max_dedup_operations: (per_core / 20 / OPERATION_BYTES).min(MAX_DEDUP_OPERATIONS) as u32,
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn budgets_fit_within_total_memory() {
-        for (bytes, cores) in [(192 * MIB, 2), (2 << 30, 2), (64 << 30, 32)] {
+        for (bytes, cores) in [(96 * MIB, 1), (192 * MIB, 2), (2 << 30, 2), (64 << 30, 32)] {
             let memory = MemoryBudget::divide_among_workers(bytes, cores).unwrap();
             let operations = u64::from(memory.max_dedup_operations) * OPERATION_BYTES;
             let per_core = memory.cache_bytes + memory.max_response_bytes + operations;

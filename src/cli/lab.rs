@@ -155,9 +155,7 @@ impl Run {
         let planned = self.plan_all()?;
         let options = self.run_options(if let [only] = &planned[..] { &only.name } else { &self.name })?;
         let is_single = planned.len() == 1;
-        let unfinished =
-            |planned: &PlannedExperiment, reason: &str| Section::unfinished(&planned.experiment.title, reason);
-        let mut sections = Vec::from_iter(planned.iter().map(|planned| unfinished(planned, "It has not been run.")));
+        let mut sections = Vec::from_iter(planned.iter().map(|planned| Section::not_run(&planned.experiment.title)));
         let report = options.directory.join(REPORT);
         let (mut failed, mut errors) = (vec![], vec![]);
         for (index, one @ PlannedExperiment { name, experiment, text }) in planned.iter().enumerate() {
@@ -176,11 +174,12 @@ impl Run {
                 Err(error) if is_single => return Err(error),
                 Err(CliError { message, .. }) => {
                     errors.push(format!("{name}: {message}"));
-                    unfinished(one, &message)
+                    Section::unfinished(&experiment.title, &message)
                 }
             };
             results::write_report(&sections, &options.directory)?;
             if is_stopped {
+                errors.push(format!("interrupted in experiment {} of {}", index + 1, planned.len()));
                 break;
             }
         }

@@ -62,7 +62,7 @@ pub fn write(
     Ok(Section {
         title: result.experiment.title.clone(),
         verdict: report::headline(assertions),
-        passed: assertions.iter().all(|assertion| assertion.passed),
+        passed: Some(assertions.iter().all(|assertion| assertion.passed)),
         plots: figures.into_iter().map(|figure| (figure.name, figure.title)).collect(),
         html,
     })

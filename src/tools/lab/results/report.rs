@@ -21,7 +21,8 @@ const MAX_VIOLATIONS: usize = 10;
 pub struct Section {
     pub(super) title: String,
     pub(super) verdict: String,
-    pub(super) passed: bool,
+    /// `None` if the experiment has not started.
+    pub(super) passed: Option<bool>,
     /// The id and the title of each plot.
     pub(super) plots: Vec<(String, String)>,
     pub(super) html: String,
@@ -32,7 +33,12 @@ impl Section {
     pub fn unfinished(title: &str, reason: &str) -> Section {
         let html = format!("<pre>{}</pre>", escape_html(reason));
         let verdict = "No results".to_owned();
-        Section { title: title.to_owned(), verdict, passed: false, plots: vec![], html }
+        Section { title: title.to_owned(), verdict, passed: Some(false), plots: vec![], html }
+    }
+
+    /// Stands for an experiment that has not started.
+    pub fn not_run(title: &str) -> Section {
+        Section { verdict: "Not run".to_owned(), passed: None, ..Section::unfinished(title, "It has not been run.") }
     }
 }
 
@@ -47,11 +53,16 @@ pub(super) fn page(sections: &[Section]) -> Result<String, std::fmt::Error> {
         dark_mode_css()
     );
     if sections.len() > 1 {
-        let passed = sections.iter().filter(|section| section.passed).count();
-        writeln!(page, "<h1>{title}</h1>\n<h2>{passed} of {} passed</h2>\n<ul class=\"assertions\">", sections.len())?;
+        let count = |passed| sections.iter().filter(|section| section.passed == passed).count();
+        let not_run = count(None);
+        write!(page, "<h1>{title}</h1>\n<h2>{} of {} passed", count(Some(true)), sections.len() - not_run)?;
+        if not_run > 0 {
+            write!(page, ", {not_run} not run")?;
+        }
+        writeln!(page, "</h2>\n<ul class=\"assertions\">")?;
         for Section { title, verdict, passed, plots, .. } in sections {
             let name = file_name(title);
-            let (class, icon) = class_and_icon(*passed);
+            let (class, icon) = passed.map_or(("not-run", '\u{2013}'), class_and_icon);
             write!(page, "<li class=\"{class}\"><b>{icon} <a href=\"#about-{name}\">{}</a></b>", escape_html(title))?;
             writeln!(page, " {verdict}.")?;
             for (id, title) in plots {

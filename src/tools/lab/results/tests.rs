@@ -292,6 +292,16 @@ fn every_plot_kind_renders() {
 }
 
 #[test]
+fn experiments_that_were_not_run_do_not_count_as_failed() {
+    let directory = tempfile::tempdir().unwrap();
+    let sections = [Section::unfinished("first", "stopped early"), Section::not_run("second")];
+    write_report(&sections, directory.path()).unwrap();
+    let report = fs::read_to_string(directory.path().join(REPORT)).unwrap();
+    assert!(report.contains("0 of 1 passed, 1 not run"));
+    assert_eq!(report.matches("class=\"failed\"").count(), 1);
+}
+
+#[test]
 fn results_are_written_and_can_be_compared() {
     let result = synthetic_result("");
     let directory = tempfile::tempdir().unwrap();

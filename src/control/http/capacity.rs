@@ -128,7 +128,7 @@ impl Change<'_> {
         // The names of the nodes, by the limit that they need and the one that they have.
         let mut short = BTreeMap::<(u64, u64), BTreeSet<&str>>::new();
         for member in &participants {
-            let Some(budget) = stats.get(&member.node).and_then(|node| node.descriptors) else { continue };
+            let Some(budget) = stats.get(&member.node).map(|node| node.descriptors) else { continue };
             let peers = participants.iter().filter(|peer| peer.node != member.node);
             let peer_cores: Vec<u16> = peers.map(|peer| peer.cores.count).collect();
             if let Some(needed) = budget.needed_limit(member.cores.count, &peer_cores) {

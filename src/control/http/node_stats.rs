@@ -43,9 +43,7 @@ pub(crate) struct NodeStats {
     #[serde(flatten)]
     pub(super) stats: MemberStats,
     pub(crate) health: NodeReport,
-    /// Absent in version 0.1.0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) descriptors: Option<DescriptorBudget>,
+    pub(super) descriptors: DescriptorBudget,
     /// Recent activity. Present only if the request has the `since` parameter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) activity: Option<RecentActivity>,
@@ -106,7 +104,7 @@ fn local_stats(node: &NodeContext, since: Option<u64>) -> NodeStats {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         stats,
         health: NodeReport::of(node),
-        descriptors: Some(node.peer_slots.budget),
+        descriptors: node.peer_slots.budget,
         activity: since.map(|since| RecentActivity::new(node, since)),
     }
 }

@@ -4,6 +4,7 @@
 //! does not show that a member has stopped, so the nodes wait for each other.
 
 use std::collections::BTreeSet;
+use std::mem::discriminant;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
 use sloop_replication::ids::ClusterVersion;
@@ -39,14 +40,24 @@ pub(super) async fn wait_for_members(
 
 async fn poll_members(config: &StartupConfig, state: &PersistedState, resolver: &Resolver) -> Result<(), StartupError> {
     let identity = local_identity(config, Some(state.cluster));
-    let mut log_limit = LogLimit::per_minute(state.members.len());
+    let mut warning_limit = LogLimit::per_minute(state.members.len());
+    // A node that is not running fails with another error than one that rejects the query.
+    let mut error_limit = LogLimit::per_minute(2 * state.members.len());
     loop {
         let mut missing: Vec<&MemberRecord> =
             state.members.iter().filter(|member| member.node != state.me && !member.is_removed()).collect();
         let known = missing.iter().map(|member| member.boot.address);
         let addresses: BTreeSet<SocketAddr> = known.chain(resolver.addresses()).collect();
-        for (_, response) in member_rpc::query_nodes(&identity, addresses).join_all().await {
-            let Ok(other) = response else { continue };
+        for (address, response) in member_rpc::query_nodes(&identity, addresses).join_all().await {
+            let other = match response {
+                Ok(other) => other,
+                Err(error) => {
+                    if error_limit.admit((address, discriminant(&error))).is_some() {
+                        tracing::info!(%address, %error, "a member does not respond");
+                    }
+                    continue;
+                }
+            };
             if other.cluster.is_some() {
                 let version = other.members.version();
                 if version < ClusterVersion::PREVIOUS {
@@ -62,7 +73,7 @@ async fn poll_members(config: &StartupConfig, state: &PersistedState, resolver: 
             return Ok(());
         }
         let names = missing.iter().map(|member| &*member.name).collect::<Vec<_>>().join(", ");
-        if log_limit.admit(names.clone()).is_some() {
+        if warning_limit.admit(names.clone()).is_some() {
             tracing::warn!(
                 "waiting for {names}: the data is at cluster version {}, so this upgrade skips a release, and all \
                  nodes must start with the new one. If a node is lost, go back to the old release and remove it first \

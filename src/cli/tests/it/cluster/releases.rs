@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use sloop_admin_api::scrub::ClusterScrubs;
 
 use super::test_cluster::{MIXED_CORES, TestCluster};
-use crate::harness::{NodeBuilder, TestNode, base64, eventually, list_files};
+use crate::harness::{NodeBuilder, TestNode, base64, eventually, list_files, strings};
 use crate::redis::RedisClient;
 
 /// The CRC-32C of each release's files. Never change an entry: users have such data, so fix the code that reads it.
@@ -160,6 +160,15 @@ fn nodes_that_skip_a_release_wait_for_all_members_without_changing_their_data() 
     n0.wait_for_log("waiting for n2:");
     n1.wait_for_log("waiting for n2:");
     assert!(files() == before, "the old release can no longer start");
+}
+
+#[test]
+fn node_that_skips_a_release_says_why_a_member_does_not_respond() {
+    let mut cluster = recorded_cluster(&releases()[0]);
+    let n0 = cluster.spawn(0);
+    cluster.local.config.flags = strings(&["--cluster-secret", "the-secret-of-another-cluster"]);
+    let _n1 = cluster.spawn(1);
+    n0.wait_for_log("its cluster_secret differs");
 }
 
 #[test]

@@ -34,19 +34,20 @@ impl LastBoot {
     /// Checks whether the node may restart, given the cluster state that a running member has sent.
     ///
     /// # Errors
-    /// [`NodeRejection`] if the node was removed or replaced, is already running, the directory is an old image, or
-    /// the binary does not support the cluster version.
+    /// [`NodeRejection`] if the node was removed or replaced, is already running, or the directory is an old image.
+    /// An unsupported cluster version is reported last, because it does not keep a copy from starting a new cluster.
     pub fn check_restart(&self, state: &ClusterState) -> Result<(), NodeRejection> {
-        upgrade::check_supported(state.members.version, ClusterVersion::LATEST)?;
-        let Some(record) = state.members.get(self.node) else { return Ok(()) };
-        check_boot(record, self.data_dir_id, (self.boot_count, self.boot_id))?;
-        if is_running_elsewhere(state, record, self.address) {
-            return Err(NodeRejection::AlreadyRunning { name: record.name.to_string(), address: record.boot.address });
+        if let Some(record) = state.members.get(self.node) {
+            check_boot(record, self.data_dir_id, (self.boot_count, self.boot_id))?;
+            let name = record.name.to_string();
+            if is_running_elsewhere(state, record, self.address) {
+                return Err(NodeRejection::AlreadyRunning { name, address: record.boot.address });
+            }
+            if self.watermark < record.watermark.current || self.watermark == Watermark::ROLLED_BACK {
+                return Err(NodeRejection::OldImage { name });
+            }
         }
-        if self.watermark < record.watermark.current || self.watermark == Watermark::ROLLED_BACK {
-            return Err(NodeRejection::OldImage { name: record.name.to_string() });
-        }
-        Ok(())
+        upgrade::check_supported(state.members.version, ClusterVersion::LATEST)
     }
 }
 

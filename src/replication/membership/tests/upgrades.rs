@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::world::World;
 use super::{SEEDS, last_boot_of, seconds, try_join};
 use crate::ids::ClusterVersion;
-use crate::membership::{AdminCommand, CommandError, Input, MembershipEvent, NodeRejection};
+use crate::membership::{AdminCommand, CommandError, Input, LastBoot, MembershipEvent, NodeRejection};
 
 const OLD: ClusterVersion = ClusterVersion::PREVIOUS;
 const NEW: ClusterVersion = ClusterVersion(ClusterVersion::LATEST.0 + 1);
@@ -135,4 +135,15 @@ fn restart_or_join_that_skips_a_release_is_rejected() {
     let rejection = NodeRejection::SkippedRelease { version: ClusterVersion::FIRST };
     assert_eq!(last_boot_of(&world, 0).check_restart(&state), Err(rejection.clone()));
     assert_eq!(try_join("new", ([127, 0, 0, 1], 7_700).into(), state), Err(rejection));
+}
+
+/// This rejection allows `force_new_cluster`, with which an operator can rehearse the upgrade on clones.
+#[test]
+fn clone_that_skips_a_release_is_rejected_as_a_clone() {
+    let world = World::cluster(1, 3);
+    let mut state = world.cluster_state(1);
+    state.members.version = ClusterVersion::FIRST;
+    let clone = LastBoot { address: ([127, 0, 0, 1], 9_999).into(), ..last_boot_of(&world, 0) };
+    let rejection = clone.check_restart(&state).unwrap_err();
+    assert!(matches!(rejection, NodeRejection::AlreadyRunning { .. }), "{rejection}");
 }

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use sloop_admin_api::scrub::ClusterScrubs;
 
 use super::test_cluster::{MIXED_CORES, TestCluster};
+use crate::command::{Run, sloop};
 use crate::harness::{NodeBuilder, TestNode, base64, eventually, list_files, strings};
 use crate::redis::RedisClient;
 
@@ -169,6 +170,14 @@ fn node_that_skips_a_release_says_why_a_member_does_not_respond() {
     cluster.local.config.flags = strings(&["--cluster-secret", "the-secret-of-another-cluster"]);
     let _n1 = cluster.spawn(1);
     n0.wait_for_log("its cluster_secret differs");
+}
+
+#[test]
+fn dev_does_not_wait_for_a_lost_node_to_skip_a_release() {
+    let cluster = recorded_cluster(&releases()[0]);
+    fs::remove_dir_all(cluster.data_dir(2)).unwrap();
+    let finished = sloop(&["dev", "--data-dir"]).arg(cluster.path("")).run();
+    finished.expect_error(5, "the data directory of n2 is gone, and all nodes are needed to skip a release");
 }
 
 #[test]

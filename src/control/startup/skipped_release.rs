@@ -76,8 +76,8 @@ async fn poll_members(config: &StartupConfig, state: &PersistedState, resolver: 
         if warning_limit.admit(names.clone()).is_some() {
             tracing::warn!(
                 "waiting for {names}: the data is at cluster version {}, so this upgrade skips a release, and all \
-                 nodes must start with the new one. If a node is lost, go back to the old release and remove it first \
-                 (docs/operating/upgrade.md)",
+                 nodes must start with the new one. If one has a new address, add it to join. If one is lost, stop \
+                 all nodes, go back to the old release, and replace that node first (docs/operating/upgrade.md)",
                 state.members.version()
             );
         }

@@ -85,8 +85,8 @@ pub enum NodeRejection {
     UnsupportedVersion { version: ClusterVersion, supported: ClusterVersion },
     #[error(
         "the cluster runs at cluster version {version}, but this release shares a cluster only with the previous one: \
-         upgrade all nodes to sloop 0.2 and run `sloop cluster finalize-upgrade` first, or stop all nodes before you \
-         upgrade any (docs/operating/upgrade.md)"
+         first run sloop 0.2 on all nodes, including this one, and run `sloop cluster finalize-upgrade`, or stop all \
+         nodes before you upgrade any (docs/operating/upgrade.md)"
     )]
     SkippedRelease { version: ClusterVersion },
 }

@@ -79,6 +79,11 @@ impl ClusterVersion {
     pub fn is_supported(self) -> bool {
         (ClusterVersion::FIRST..=ClusterVersion::LATEST).contains(&self)
     }
+
+    /// Whether an upgrade from the version to this build skips a release, and so cannot be a rolling one.
+    pub fn skips_a_release(self) -> bool {
+        self < ClusterVersion::PREVIOUS
+    }
 }
 
 impl fmt::Display for ClusterVersion {

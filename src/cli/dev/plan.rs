@@ -7,7 +7,6 @@ use std::path::Path;
 use argh::FromArgs;
 use sloop_harness::addrs::NodeAddrs;
 use sloop_harness::local::{ClusterConfig, LocalCluster, LocalNode};
-use sloop_replication::ids::ClusterVersion;
 use sloop_replication::membership::PersistedState;
 use sloop_runtime::data_dir::DataDir;
 use sloop_runtime::data_dir::cluster_file;
@@ -179,7 +178,7 @@ impl ExistingData {
             .filter(|index| !with_data.contains(index) && members.contains(&NodeId::from_name(&node_name(*index))))
             .collect();
         if let Some(&lost) = lost_members.first()
-            && states.iter().all(|state| state.members.version() < ClusterVersion::PREVIOUS)
+            && states.iter().all(|state| state.members.version().skips_a_release())
         {
             return Err(CliError::failure(format!(
                 "{}: the data directory of {} is gone, and all nodes are needed to skip a release. Run the old \

@@ -173,7 +173,7 @@ impl JoiningNode<'_> {
                 Err(error) => Err(error.to_string()),
             };
             if let Ok(version) = candidate.as_ref().map(|other| other.record.boot.max_version)
-                && version < ClusterVersion::PREVIOUS
+                && version.skips_a_release()
             {
                 return Err(NodeRejection::SkippedRelease { version }.into());
             }

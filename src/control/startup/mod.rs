@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sloop_replication::codec::auth::Secret;
-use sloop_replication::ids::ClusterVersion;
 use sloop_replication::membership::{ClusterState, LastBoot, MemberRecord, MemberTable, NodeRejection, PersistedState};
 use sloop_replication::ring::ReplicationConfig;
 use sloop_runtime::data_dir::cluster_file;
@@ -161,7 +160,7 @@ pub async fn plan(
     let state = cluster_file::read(&config.data_dir)?.filter(|state| identity.is_some() || state.layout.is_some());
     if let Some(state) = &state {
         check_data_dir(config, state, identity.as_ref())?;
-        if state.members.version() < ClusterVersion::PREVIOUS {
+        if state.members.version().skips_a_release() {
             skipped_release::wait_for_members(config, state, &resolver, sockets).await?;
         }
     }

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::mem::discriminant;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
-use sloop_replication::ids::ClusterVersion;
 use sloop_replication::membership::{ClusterState, MemberRecord, NodeRejection, PersistedState};
 use sloop_runtime::log_limit::LogLimit;
 use tokio::sync::watch;
@@ -60,7 +59,7 @@ async fn poll_members(config: &StartupConfig, state: &PersistedState, resolver: 
             };
             if other.cluster.is_some() {
                 let version = other.members.version();
-                if version < ClusterVersion::PREVIOUS {
+                if version.skips_a_release() {
                     return Err(NodeRejection::SkippedRelease { version }.into());
                 }
                 return Ok(());

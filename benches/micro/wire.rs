@@ -39,7 +39,13 @@ fn put(bytes: usize) -> ClientRequest {
 fn found(bytes: usize) -> ClientResponse {
     let sibling =
         Sibling { field: None, dot: dot(0, 7), value: value(bytes), written_at: WRITTEN_AT, expires_at: None };
-    let result = ReadResult { siblings: vec![sibling], context: CONTEXT, quorum: QUORUM, replica_names: vec![] };
+    let result = ReadResult {
+        siblings: vec![sibling],
+        context: CONTEXT,
+        quorum: QUORUM,
+        fields_expire_at: None,
+        replica_names: vec![],
+    };
     ClientResponse::Single(Ok(Reply::Read(result)))
 }
 

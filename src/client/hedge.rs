@@ -424,7 +424,16 @@ mod tests {
         let respond_at_once =
             |node, reply| drop(hedger.on_response(node, Ok(ClientResponse::Single(Ok(reply))), Instant::now()));
         let (context, quorum) = Default::default();
-        respond_at_once(B, Reply::Read(ReadResult { siblings: vec![], context, quorum, replica_names: vec![] }));
+        respond_at_once(
+            B,
+            Reply::Read(ReadResult {
+                siblings: vec![],
+                context,
+                quorum,
+                fields_expire_at: None,
+                replica_names: vec![],
+            }),
+        );
         assert!(!is_hedged(170, 5_000).await, "reads say nothing about writes");
         respond_at_once(NodeId(3), Reply::Write(WriteResult::default()));
         assert!(!is_hedged(170, 5_000).await, "the faster node is not a replica");

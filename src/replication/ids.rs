@@ -69,11 +69,14 @@ impl ClusterVersion {
     /// mark on a request that is forwarded a second time.
     pub const THIRD: ClusterVersion = ClusterVersion(3);
 
+    /// Adds the expiry of a key's fields, removed counters, and their queue for garbage collection.
+    pub const FOURTH: ClusterVersion = ClusterVersion(4);
+
     /// The version of the previous release, below which this build runs in no cluster. It still reads older data.
-    pub const PREVIOUS: ClusterVersion = ClusterVersion::SECOND;
+    pub const PREVIOUS: ClusterVersion = ClusterVersion::THIRD;
 
     /// The newest version that this build supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::THIRD;
+    pub const LATEST: ClusterVersion = ClusterVersion::FOURTH;
 
     /// Whether this build reads the formats of the version.
     pub fn is_supported(self) -> bool {

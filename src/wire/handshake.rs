@@ -73,8 +73,11 @@ impl Features {
     /// Patches, and fields in the replies to reads.
     pub const FIELDS: Features = Features(4);
 
+    /// The expiry of a key's fields in the replies to reads, and the flags of a patch that concern it.
+    pub const KEY_TTL: Features = Features(8);
+
     /// All features of a client's connection.
-    pub const CLIENT: Features = Features(Features::PROGRESS.0 | Features::FIELDS.0);
+    pub const CLIENT: Features = Features(Features::PROGRESS.0 | Features::FIELDS.0 | Features::KEY_TTL.0);
 
     /// Returns the features that both sides have.
     #[must_use]

@@ -15,7 +15,8 @@
 //! 0x0b  edit      key, options, flags u8 (1 return the previous value), operation, change
 //! 0x0d  group     key, options, if 32: watch, operation, count u32, repeated: kind u8 (0x01, 0x02 or 0x0b), body;
 //!                 between nodes only
-//! 0x0e  patch     key, options, if 32: age_ms u32, flags u8 (1 restore), operation, count u32, repeated: field
+//! 0x0e  patch     key, options, if 32: age_ms u32, flags u8 (1 restore, 2 clear the TTL, 4 TTL per field),
+//!                 operation, count u32, repeated: field
 //!
 //! key       = length u16, bytes
 //! options   = quorum u8, flags u8 (1 strict, 2 retry, 4 staleness, 8 time to live, 16 expiry, 32 see above,
@@ -39,15 +40,16 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codec::{
-    Reader, Result, flag, put_bytes16, put_bytes32, put_key, put_key_or_none, put_list, put_operation, unknown_tag,
+    Reader, Result, flag, put_bytes16, put_bytes32, put_key, put_key_or_none, put_list, put_operation, put_variant,
+    unknown_tag,
 };
 use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_REQUEST_FRAME_BYTES, put_frame};
 use crate::limits::{
     MAX_BATCH_KEYS, MAX_FIELD_NAME_BYTES, MAX_FIELDS, MAX_GROUP_REQUESTS, MAX_KEY_BYTES, MAX_PAGE_KEYS,
 };
 use crate::message::{
-    Change, ClientRequest, Delete, Edit, Expiry, FieldChange, Get, Group, ListKeys, Patch, Program, ProgramEffect, Put,
-    Request, RequestOptions, SendTime, SetCondition, TouchCondition, Watch, WriteMode,
+    Change, ClientRequest, Delete, Edit, Expiry, FieldChange, Get, Group, ListKeys, Patch, PatchTtl, Program,
+    ProgramEffect, Put, Request, RequestOptions, SendTime, SetCondition, TouchCondition, Watch, WriteMode,
 };
 use crate::ring::Partition;
 use crate::ring_map::{get_layout_id, put_layout_id};
@@ -78,6 +80,16 @@ const AGE: u8 = 32;
 const WATCH: u8 = 32;
 const SEND_TIME: u8 = 64;
 const NAMES: u8 = 128;
+
+/// The valid flags of a patch, in numerical order: whether it is a restore, and what it does to the TTL.
+const PATCH_FLAGS: [(bool, PatchTtl); 6] = [
+    (false, PatchTtl::Key),
+    (true, PatchTtl::Key),
+    (false, PatchTtl::Clear),
+    (true, PatchTtl::Clear),
+    (false, PatchTtl::PerField),
+    (true, PatchTtl::PerField),
+];
 
 /// Size of the smallest request in a batch: a read of a one-byte key.
 const MIN_REQUEST_BYTES: usize = 1 + 2 + 1 + OPTIONS_BYTES;
@@ -224,7 +236,7 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             out.put_u8(PATCH);
             put_key(out, &patch.key);
             put_write_options(out, patch.options);
-            out.put_u8(patch.is_restore.into());
+            put_variant(out, &PATCH_FLAGS, (patch.is_restore, patch.ttl));
             put_operation(out, patch.operation.as_ref());
             put_list(out, patch.changes.iter(), put_field_change);
         }
@@ -318,13 +330,13 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
             mode: get_write_mode(from)?,
             operation: from.operation()?,
         }),
-        PATCH => Request::Patch(Patch {
-            key: from.key()?,
-            options: get_write_options(from)?,
-            is_restore: from.flag("patch flags")?,
-            operation: from.operation()?,
-            changes: from.list("fields of a patch", MAX_FIELDS, 3, get_field_change)?,
-        }),
+        PATCH => {
+            let (key, options) = (from.key()?, get_write_options(from)?);
+            let (is_restore, ttl) = from.variant("patch flags", &PATCH_FLAGS)?;
+            let operation = from.operation()?;
+            let changes = from.list("fields of a patch", MAX_FIELDS, 3, get_field_change)?;
+            Request::Patch(Patch { key, changes, ttl, is_restore, operation, options })
+        }
         EDIT => Request::Edit(Edit {
             key: from.key()?,
             options: get_options(from, 0)?.0,

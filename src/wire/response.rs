@@ -3,7 +3,8 @@
 //! ```text
 //! kind  body
 //! 0x81  read      quorum, context, count u32, repeated: dot, written_at u64, expires_at u64, if 32: field, value;
-//!                 if 16: count u32, repeated: name length u16, name of a replica that responded
+//!                 if 16: count u32, repeated: name length u16, name of a replica that responded;
+//!                 if 64: fields_expire_at u64
 //! 0x82  write     quorum, flags u8 (1 deduplicated), dot, written_at u64, expires_at u64, context, count u32,
 //!                 superseded dots
 //! 0x84  versions  context, count u32, repeated: dot, node length u16, node, written_at u64, expires_at u64, operation,
@@ -21,7 +22,8 @@
 //! 0xff  error     see `error`
 //!
 //! quorum  = n u8, required u8, replicas u8, fallbacks u8, flags u8 (1 hedged, 2 degraded, 4 behind context,
-//!           8 saturated, for a read also 16 names and 32 fields), staleness_ms u32 (0xffffffff: no bound is known)
+//!           8 saturated, for a read also 16 names, 32 fields and 64 the expiry of the fields),
+//!           staleness_ms u32 (0xffffffff: no bound is known)
 //!           A write or an edit has the number of its zones in place of staleness_ms (0xffffffff: one zone).
 //! field   = 0 u8 (none) | 1 u8 (a value) or 2 u8 (a counter), name length u16, name
 //! dot     = actor u64, counter u64
@@ -68,6 +70,7 @@ const BEHIND_CONTEXT: u8 = 4;
 const SATURATED: u8 = 8;
 const NAMES: u8 = 16;
 const FIELDS: u8 = 32;
+const KEY_TTL: u8 = 64;
 const HAS_VALUE: u8 = 1;
 const HAS_FIELD: u8 = 2;
 const APPLIED: u8 = 1;
@@ -136,7 +139,8 @@ pub fn outcome_bytes(outcome: &Outcome) -> usize {
             });
             let names: usize = read.replica_names.iter().map(|name| 2 + name.len()).sum();
             let names_bytes = if read.replica_names.is_empty() { 0 } else { 4 + names };
-            QUORUM_BYTES + 4 + read.context.len() + 4 + siblings.sum::<usize>() + names_bytes
+            let expiry_bytes = if read.fields_expire_at.is_some() { 8 } else { 0 };
+            QUORUM_BYTES + 4 + read.context.len() + 4 + siblings.sum::<usize>() + names_bytes + expiry_bytes
         }
         Ok(Reply::Write(write)) => {
             let superseded = DOT_BYTES * write.superseded.len();
@@ -226,7 +230,10 @@ fn get_grouped(from: &mut Reader) -> Result<Outcome> {
 fn put_read(out: &mut BytesMut, read: &ReadResult) {
     out.put_u8(READ);
     let has_fields = read.has_fields();
-    put_quorum(out, read.quorum, flag(!read.replica_names.is_empty(), NAMES) | flag(has_fields, FIELDS));
+    let flags = flag(!read.replica_names.is_empty(), NAMES)
+        | flag(has_fields, FIELDS)
+        | flag(read.fields_expire_at.is_some(), KEY_TTL);
+    put_quorum(out, read.quorum, flags);
     put_bytes32(out, &read.context);
     put_list(out, read.siblings.iter(), |out, sibling| {
         put_dot(out, sibling.dot);
@@ -239,10 +246,13 @@ fn put_read(out: &mut BytesMut, read: &ReadResult) {
     if !read.replica_names.is_empty() {
         put_list(out, read.replica_names.iter(), |out, name| put_text(out, name, MAX_NODE_NAME_BYTES));
     }
+    if let Some(time) = read.fields_expire_at {
+        out.put_u64_le(time.0);
+    }
 }
 
 fn get_read(from: &mut Reader) -> Result<ReadResult> {
-    let (quorum, flags) = get_quorum(from, NAMES | FIELDS)?;
+    let (quorum, flags) = get_quorum(from, NAMES | FIELDS | KEY_TTL)?;
     Ok(ReadResult {
         quorum,
         context: from.context()?,
@@ -258,6 +268,7 @@ fn get_read(from: &mut Reader) -> Result<ReadResult> {
                 from.list("replica names", u8::MAX.into(), 2, |from| from.text("replica name", MAX_NODE_NAME_BYTES))?
             }
         },
+        fields_expire_at: if flags & KEY_TTL == 0 { None } else { Some(WallTime(from.u64("fields expire at")?)) },
     })
 }
 

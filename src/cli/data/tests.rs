@@ -409,6 +409,7 @@ fn entry(key: &[u8], siblings: &[(&[u8], Option<u64>)]) -> Entry {
         siblings: siblings.iter().map(sibling).collect(),
         context: bytes::Bytes::new(),
         quorum: QuorumReport::default(),
+        fields_expire_at: None,
         replica_names: vec![],
     };
     Entry::new(Key::new(key).unwrap(), result)

@@ -1,50 +1,95 @@
-//! The value of a counter field, which has one entry for each actor that has added to it.
+//! The value of a counter field, which has an entry for each actor that has added to it.
 //!
 //! ```text
-//! counter = entries in actor order (actor u64, clock u64, sum i64)
+//! counter = 4 u8, entries in order (actor u64, start u64, clock u64, sum i64)
+//!         | entries in order (actor u64, clock u64, sum i64), if every start is 0
 //! ```
-//! Only its actor changes an entry, and an actor that may have forgotten its entry is never used again. Copies
-//! therefore merge by taking the entry with the higher clock, like Cassandra's counter shards (CASSANDRA-6504).
+//! Only its actor changes an entry, so copies merge by taking the entry with the higher clock, like Cassandra's counter
+//! shards (CASSANDRA-6504). An actor that finds no entry of its own may have had one that was collected, and of which
+//! another replica still has a copy. It therefore starts a new entry, which cannot hide the old one.
+//!
+//! A *reset* keeps all sums, and cancels them with an offset, of which the latest wins. The adds that it has not seen
+//! then count, even if their coordinator had copied the older sums.
 
 use std::collections::BTreeMap;
 
-use sloop_wire::types::{ActorId, Dot, LengthError, Value, WallTime};
+use sloop_wire::message::VersionLimit;
+use sloop_wire::types::{ActorId, Dot, Value, WallTime};
 
-/// Owns the entry by which a restore corrects the count, and whose clock is a timestamp. No shard has this id.
-const OFFSET: ActorId = Dot::NONE.actor;
+/// The entry of the latest reset, whose clock is a timestamp. No shard has this actor id.
+const OFFSET: EntryId = EntryId { actor: Dot::NONE.actor, start: 0 };
+
+/// Precedes entries that have a start. The length of the other format is always even.
+const FORMAT: u8 = 4;
 
 /// The merged versions of a counter field.
 #[derive(Debug, Default)]
-pub(super) struct Counter(BTreeMap<ActorId, Entry>);
+pub(super) struct Counter(BTreeMap<EntryId, Entry>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct EntryId {
+    actor: ActorId,
+    /// The counter of the dot of the entry's first add, or 0 if that was before cluster version 4.
+    start: u64,
+}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry {
-    /// The counter of the dot of the actor's last add.
+    /// The counter of the dot of the entry's last add.
     clock: u64,
     sum: i64,
 }
 
 impl Counter {
+    /// Decodes and merges these values.
+    pub(super) fn of<'a>(values: impl IntoIterator<Item = &'a Value>) -> Counter {
+        let mut counter = Counter::default();
+        for value in values {
+            counter.merge(value);
+        }
+        counter
+    }
+
     /// Merges the value of a version into the counter.
     pub(super) fn merge(&mut self, value: &Value) {
-        for &[actor, clock, sum] in value.as_bytes().as_chunks().0.as_chunks().0 {
-            let entry = self.0.entry(ActorId(u64::from_le_bytes(actor))).or_default();
-            *entry = Entry { clock: u64::from_le_bytes(clock), sum: i64::from_le_bytes(sum) }.max(*entry);
+        let bytes = value.as_bytes();
+        if bytes.len().is_multiple_of(2) {
+            for &[actor, clock, sum] in bytes.as_chunks().0.as_chunks().0 {
+                self.merge_entry([actor, [0; 8], clock, sum]);
+            }
+        } else {
+            for &entry in bytes[1..].as_chunks().0.as_chunks().0 {
+                self.merge_entry(entry);
+            }
         }
     }
 
-    pub(super) fn add(&mut self, dot: Dot, amount: i64) {
-        let entry = self.0.entry(dot.actor).or_default();
+    fn merge_entry(&mut self, numbers: [[u8; 8]; 4]) {
+        let [actor, start, clock, sum] = numbers.map(u64::from_le_bytes);
+        let entry = self.0.entry(EntryId { actor: ActorId(actor), start }).or_default();
+        *entry = Entry { clock, sum: sum.cast_signed() }.max(*entry);
+    }
+
+    /// Adds to the newest entry of the dot's actor, or else to a new entry with this `start`.
+    pub(super) fn add(&mut self, dot: Dot, start: u64, amount: i64) {
+        let newest = self.0.keys().rfind(|id| id.actor == dot.actor).copied();
+        let entry = self.0.entry(newest.unwrap_or(EntryId { actor: dot.actor, start })).or_default();
         *entry = Entry { clock: dot.counter, sum: entry.sum.wrapping_add(amount) };
     }
 
-    pub(super) fn set_count(&mut self, written_at: WallTime, count: i64) {
+    /// Resets the counter to `count`. The reset is later than all that the counter has seen, whatever its `time`.
+    pub(super) fn set_count(&mut self, time: WallTime, count: i64) {
         let previous = self.0.remove(&OFFSET).unwrap_or_default();
-        let clock = written_at.0.max(previous.clock.saturating_add(1));
+        let clock = time.0.max(previous.clock.saturating_add(1));
         self.0.insert(OFFSET, Entry { clock, sum: count.wrapping_sub(self.count()) });
     }
 
-    fn count(&self) -> i64 {
+    /// Returns the time of the latest reset, or 0 if there was none.
+    pub(super) fn reset_at(&self) -> WallTime {
+        WallTime(self.0.get(&OFFSET).map_or(0, |offset| offset.clock))
+    }
+
+    pub(super) fn count(&self) -> i64 {
         self.0.values().map(|entry| entry.sum).fold(0, i64::wrapping_add)
     }
 
@@ -53,8 +98,18 @@ impl Counter {
         Value::new(self.count().to_string()).expect("a number is a valid value")
     }
 
-    pub(super) fn encode(&self) -> Result<Value, LengthError> {
-        let numbers = self.0.iter().flat_map(|(actor, entry)| [actor.0, entry.clock, entry.sum.cast_unsigned()]);
-        Value::new(Vec::from_iter(numbers.flat_map(u64::to_le_bytes)))
+    pub(super) fn encode(&self) -> Result<Value, VersionLimit> {
+        let has_starts = self.0.keys().any(|id| id.start > 0);
+        let mut bytes = Vec::with_capacity(1 + 32 * self.0.len());
+        bytes.extend(has_starts.then_some(FORMAT));
+        for (id, entry) in &self.0 {
+            bytes.extend(id.actor.0.to_le_bytes());
+            if has_starts {
+                bytes.extend(id.start.to_le_bytes());
+            }
+            bytes.extend(entry.clock.to_le_bytes());
+            bytes.extend(entry.sum.to_le_bytes());
+        }
+        Value::new(bytes).map_err(|error| VersionLimit::Bytes { bytes: error.bytes, max: error.max })
     }
 }

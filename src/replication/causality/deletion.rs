@@ -1,6 +1,6 @@
 //! The garbage collection queues: an index, kept by the store, of the keys that are deleted or will expire.
 //!
-//! Each partition has two queues, both ordered by deletion time. A key has exactly one entry if it is deleted or all of
+//! Each partition has three queues, all ordered by deletion time. A key has exactly one entry if it is deleted or all of
 //! its values expire, and none otherwise. The entry is a function of the key's versions, so writes maintain the queues
 //! and garbage collection only reads them. The queues do not depend on the grace period, which may change across
 //! restarts.
@@ -10,18 +10,21 @@ use sloop_wire::types::{Key, WallTime};
 
 use crate::causality::VersionSet;
 
-/// One of the two queues of a partition.
+/// One of the queues of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GcQueue {
     /// Keys whose values all expire, or have expired.
     Expiring,
     /// Keys that have only tombstones.
     Tombstones,
+    /// Like `Expiring`, but a patch has given the key a TTL. A late renewal makes its fields live again, so only a
+    /// round may drop them.
+    ExpiringFields,
 }
 
 impl GcQueue {
-    /// Both queues, in discriminant order.
-    pub const ALL: [GcQueue; 2] = [GcQueue::Expiring, GcQueue::Tombstones];
+    /// All queues, in discriminant order.
+    pub const ALL: [GcQueue; 3] = [GcQueue::Expiring, GcQueue::Tombstones, GcQueue::ExpiringFields];
 }
 
 /// The queue and deletion time of a key's entry.
@@ -38,7 +41,8 @@ impl Deletion {
     pub fn of(versions: &VersionSet) -> Option<Deletion> {
         let expires_at = versions.expires_at()?;
         if expires_at != WallTime(0) {
-            return Some(Deletion { queue: GcQueue::Expiring, time: expires_at });
+            let queue = if versions.has_expiring_fields() { GcQueue::ExpiringFields } else { GcQueue::Expiring };
+            return Some(Deletion { queue, time: expires_at });
         }
         // A version whose expired value was dropped keeps its expiry.
         let times = versions.as_slice().iter().map(|version| version.expires_at().unwrap_or(version.written_at));

@@ -10,7 +10,9 @@
 //!            [replicas read u8], [register], [field], [length varint, value]
 //!            flags: 1 value, 2 expiry, 4 operation, 8 written by a retry, 16 replaced operations, 32 register,
 //!                   64 replicas read, 128 field
-//! field    = kind u8 (1 a value, 2 a counter; further kinds can extend the format), name length u16, name
+//! field    = 1 u8 (a value) or 2 u8 (a counter), name length u16, name
+//!          | 3 u8 (a removed counter), name length u16, name, length varint, entries
+//!          | 4 u8 (the key's lifetime), since varint, until varint; further kinds can extend the format
 //! versions = varint (twice the number of versions, plus 1 if a history follows), [history], versions in dot order
 //!            An omitted history consists of exactly these versions and all lower dots of their actors.
 //! head     = versions with empty values, total length of the omitted values varint; only in the LSM tree
@@ -27,16 +29,17 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_wire::codec::{
-    DOT_BYTES, Reader, Result, UNLIMITED, flag, get_dot, get_field, put_bytes16, put_field, put_list, put_option,
-    put_u64s, put_variant, put_varint, unknown_tag,
+    DOT_BYTES, Reader, Result, UNLIMITED, flag, get_dot, put_bytes16, put_list, put_option, put_u64s, put_variant,
+    put_varint, unknown_tag,
 };
-use sloop_wire::limits::{MAX_OPERATION_ID_BYTES, MAX_VALUE_BYTES};
+use sloop_wire::limits::{MAX_FIELD_NAME_BYTES, MAX_OPERATION_ID_BYTES, MAX_VALUE_BYTES};
+use sloop_wire::message::Field;
 use sloop_wire::types::{ActorId, Dot, NodeId, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
 use crate::causality::{
-    AcceptorRecord, Ballot, CausalHistory, DotRange, Floor, Operation, OperationHash, OperationResult, Register,
-    ReplacedRetry, Replacement, Verdict, Version, VersionExtras, VersionSet,
+    AcceptorRecord, Ballot, CausalHistory, DotRange, Floor, Lifetime, Marker, Operation, OperationHash,
+    OperationResult, Register, ReplacedRetry, Replacement, Verdict, Version, VersionExtras, VersionSet,
 };
 use crate::limits::{MAX_HINT_OPERATIONS, MAX_REPLACED_OPERATIONS};
 
@@ -48,6 +51,12 @@ const HAS_REPLACED: u8 = 16;
 const HAS_REGISTER: u8 = 32;
 const HAS_REPLICAS_READ: u8 = 64;
 const HAS_FIELD: u8 = 128;
+
+// The kinds of fields.
+const VALUE: u8 = 1;
+const COUNTER: u8 = 2;
+const REMOVED_COUNTER: u8 = 3;
+const LIFETIME: u8 = 4;
 
 const VERDICTS: [Verdict; 6] =
     [Verdict::Written, Verdict::Deleted, Verdict::Rejected, Verdict::NotAnInteger, Verdict::Overflow, Verdict::Lost];
@@ -171,7 +180,7 @@ fn put_version(out: &mut impl BufMut, version: &Version) {
     out.put_u64_le(dot.actor.0);
     put_varint(out, dot.counter);
     let flags = extras.as_deref().map_or(0, |extras| {
-        let VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register, field } = extras;
+        let VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register, field, .. } = extras;
         flag(expires_at.is_some(), HAS_EXPIRY)
             | flag(operation.is_some(), HAS_OPERATION)
             | flag(*is_retry, IS_RETRY)
@@ -198,7 +207,7 @@ fn put_value(out: &mut impl BufMut, value: &Value) {
 }
 
 fn put_extras(out: &mut impl BufMut, extras: &VersionExtras) {
-    let VersionExtras { expires_at, operation, replaced, replicas_read, register, field, .. } = extras;
+    let VersionExtras { expires_at, operation, replaced, replicas_read, register, field, marker, .. } = extras;
     if let Some(expires_at) = expires_at {
         put_varint(out, expires_at.0);
     }
@@ -218,9 +227,44 @@ fn put_extras(out: &mut impl BufMut, extras: &VersionExtras) {
     if let Some(register) = register {
         put_register(out, register);
     }
-    if field.is_some() {
-        put_field(out, field.as_ref());
+    if let Some(field) = field {
+        put_stored_field(out, field, marker.as_deref());
     }
+}
+
+fn put_stored_field(out: &mut impl BufMut, field: &Field, marker: Option<&Marker>) {
+    match marker {
+        None => {
+            out.put_u8(if field.is_counter { COUNTER } else { VALUE });
+            put_bytes16(out, field.name.as_bytes());
+        }
+        Some(Marker::RemovedCounter(entries)) => {
+            out.put_u8(REMOVED_COUNTER);
+            put_bytes16(out, field.name.as_bytes());
+            put_value(out, entries);
+        }
+        Some(Marker::Lifetime(Lifetime { since, until })) => {
+            out.put_u8(LIFETIME);
+            put_varint(out, since.0);
+            put_varint(out, until.0);
+        }
+    }
+}
+
+fn get_stored_field(from: &mut Reader, has_value: bool) -> Result<(Option<Field>, Option<Box<Marker>>)> {
+    let kind = from.u8("kind of field")?;
+    let name = if kind == LIFETIME { "" } else { from.str("field name", MAX_FIELD_NAME_BYTES)? };
+    let field = Field { name: name.into(), is_counter: matches!(kind, COUNTER | REMOVED_COUNTER) };
+    let marker = match kind {
+        VALUE | COUNTER => return Ok((Some(field), None)),
+        REMOVED_COUNTER if !has_value => Marker::RemovedCounter(get_value(from)?),
+        LIFETIME if !has_value => Marker::Lifetime(Lifetime {
+            since: WallTime(from.varint("since")?),
+            until: WallTime(from.varint("until")?),
+        }),
+        _ => return Err(unknown_tag("kind of field", kind)),
+    };
+    Ok((Some(field), Some(Box::new(marker))))
 }
 
 /// Encodes a ballot.
@@ -323,7 +367,8 @@ fn get_extras(from: &mut Reader, flags: u8) -> Result<VersionExtras> {
     }
     let replicas_read = if flags & HAS_REPLICAS_READ == 0 { 0 } else { from.u8("replicas read")? };
     let register = if flags & HAS_REGISTER == 0 { None } else { Some(Box::new(get_register(from)?)) };
-    let field = if flags & HAS_FIELD == 0 { None } else { get_field(from)? };
+    let (field, marker) =
+        if flags & HAS_FIELD == 0 { (None, None) } else { get_stored_field(from, flags & HAS_VALUE != 0)? };
     Ok(VersionExtras {
         expires_at,
         operation,
@@ -332,6 +377,7 @@ fn get_extras(from: &mut Reader, flags: u8) -> Result<VersionExtras> {
         replaced,
         register,
         field,
+        marker,
     })
 }
 

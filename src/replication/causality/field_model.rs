@@ -20,9 +20,12 @@ struct Replica {
     /// The sets that the replica knows of, by name and step, and those of them that were replaced.
     sets: BTreeSet<(String, String)>,
     replaced: BTreeSet<(String, String)>,
-    /// The adds that it knows of, and those of them that were removed. A concurrent add may bring these back.
+    /// The adds that it knows of.
     added: i64,
-    removed: i64,
+    /// The step of the latest remove of the counter that it knows of, and the adds that this had seen.
+    latest_remove: (usize, i64),
+    /// Whether it knows of a delete with a context, which promises no exact count.
+    is_count_unknown: bool,
 }
 
 impl Replica {
@@ -35,7 +38,14 @@ impl Replica {
         self.sets.extend(other.sets.iter().cloned());
         self.replaced.extend(other.replaced.iter().cloned());
         self.added |= other.added;
-        self.removed |= other.removed;
+        self.latest_remove = self.latest_remove.max(other.latest_remove);
+        self.is_count_unknown |= other.is_count_unknown;
+    }
+
+    fn remove_counter(&mut self, step: usize) {
+        if self.added != 0 {
+            self.latest_remove = (step, self.added);
+        }
     }
 
     /// Takes two bits of `choices` for each field, and for the counter. Returns the last dot that it has used.
@@ -53,30 +63,37 @@ impl Replica {
                 changes.push((name.into(), FieldChange::Remove));
             }
         }
-        let removes_counter = choices >= 0xf0;
+        let removes_counter = choices >= 0xd0;
         if removes_counter {
-            self.removed = self.added;
+            self.remove_counter(step);
         } else {
             self.added |= 1 << step;
         }
         changes.push(("n".into(), if removes_counter { FieldChange::Remove } else { FieldChange::Add(1 << step) }));
         let patch = &Patch::new(Key::new("k").expect("a short key"), changes);
         let operation = OperationId::new(step.to_string()).ok().map(|id| Operation::new(id, patch.digest()));
-        let write = Write { operation, is_retry: step.is_multiple_of(3), ..Write::for_test(None, Supersedes::All) };
-        let patch = PatchWrite { patch, write, later: WallTime(0)..WallTime(0), expired_by: WallTime(0) };
-        let applied = self.versions.patch(first, patch).expect("the key is small");
+        let write = Write { operation, is_retry: step.is_multiple_of(3), ..delete_at(step, Supersedes::All) };
+        let applied = self.versions.patch(first, PatchWrite::for_test(patch, write)).expect("the key is small");
         self.versions = applied.versions;
-        assert_eq!(self.count() == 0, removes_counter);
-        assert_eq!(self.versions.as_slice().iter().filter(|version| version.is_tombstone()).count(), 1);
+        assert_eq!(self.versions.as_slice().iter().filter(|version| version.field().is_none()).count(), 1);
         applied.receipt
     }
 
-    fn delete(&mut self, dot: Dot, reader: &Replica) {
-        let delete = Write::for_test(None, Supersedes::Seen(reader.versions.context()));
-        self.versions = self.versions.create(dot, delete).expect("a delete never fails").versions;
-        self.replaced.extend(reader.sets.union(&reader.replaced).cloned());
-        self.added |= reader.added;
-        self.removed |= reader.added;
+    /// Deletes what `reader` has, or else everything. Returns the last dot that it has used.
+    fn delete(&mut self, first: Dot, step: usize, reader: Option<&Replica>) -> Dot {
+        let supersedes = reader.map_or(Supersedes::All, |reader| Supersedes::Seen(reader.versions.context()));
+        let deleted = self.versions.create_and_reset(first, delete_at(step, supersedes), WallTime(0));
+        let (dot, created) = deleted.expect("a delete never fails");
+        assert_eq!(self.versions.join(created.delta()), created.versions);
+        self.versions = created.versions;
+        if let Some(reader) = reader {
+            self.replaced.extend(reader.sets.union(&reader.replaced).cloned());
+            self.is_count_unknown = true;
+        } else {
+            self.replaced.extend(self.sets.iter().cloned());
+            self.remove_counter(step);
+        }
+        dot
     }
 
     fn count(&self) -> i64 {
@@ -90,8 +107,15 @@ impl Replica {
             Some((field.name.to_string(), String::from_utf8_lossy(sibling.value.as_bytes()).into_owned()))
         });
         assert_eq!(BTreeSet::from_iter(values), &self.sets - &self.replaced);
-        assert_eq!(self.count() | self.removed, self.added);
+        assert!(self.is_count_unknown || self.count() == self.added - self.latest_remove.1);
+        let is_present = !self.versions.siblings(WallTime(0)).is_empty();
+        assert_eq!(self.versions.head().is_present(WallTime(0)), is_present);
+        assert_eq!(self.versions.head().expires_at().is_none(), is_present);
     }
+}
+
+fn delete_at(step: usize, supersedes: Supersedes) -> Write {
+    Write { written_at: WallTime(1 + step as u64), ..Write::for_test(None, supersedes) }
 }
 
 /// Runs one step for every two bytes.
@@ -108,7 +132,7 @@ pub fn run(bytes: &[u8]) {
         let earlier = &states[usize::from(argument) % states.len()];
         dot.counter += 1;
         match kind / 3 % 16 {
-            0 => replica.delete(*dot, earlier),
+            0 => *dot = replica.delete(*dot, step, argument.is_multiple_of(4).then_some(earlier)),
             1 => {
                 *replica = Replica::default();
                 *dot = Dot { actor: ActorId(dot.actor.0 + 3), counter: 0 };

@@ -8,25 +8,31 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use sloop_wire::limits::{MAX_FIELDS, MAX_FIELDS_BYTES, MAX_RESTORED_BYTES, MAX_SIBLINGS, MAX_VERSION_SET_BYTES};
-use sloop_wire::message::{Field, FieldChange, Patch, Sibling, VersionLimit};
+use sloop_wire::message::{Field, FieldChange, Patch, PatchTtl, Sibling, VersionLimit};
 use sloop_wire::types::{Dot, Value, WallTime};
 use smallvec::SmallVec;
 
 use super::counter::Counter;
+use super::lifetime::Expiries;
 use super::version_set::is_replaced;
-use super::{Version, VersionExtras, VersionSet, Write};
+use super::{Lifetime, Marker, Version, VersionExtras, VersionSet, Write, resets};
+use crate::ids::ClusterVersion;
 
 /// A patch, and what its coordinator knows about the time.
 #[derive(Clone, Debug)]
 pub struct PatchWrite<'a> {
     /// A valid patch.
     pub patch: &'a Patch,
-    /// A blind write without a value. The receipt gets its operation, and the fields that are set get its expiry.
+    /// A blind write without a value. The receipt gets its operation, and the key its expiry.
     pub write: Write,
     /// The timestamps of the versions that are later than the patch, which a set or remove keeps.
     pub later: Range<WallTime>,
-    /// The fields that have expired by this time are dropped.
+    /// What has expired by this time is removed first.
     pub expired_by: WallTime,
+    /// The counters that were removed by this time are forgotten.
+    pub forget_until: WallTime,
+    /// Before version 4, a TTL applies to each field that the patch sets, and a removed counter leaves no marker.
+    pub version: ClusterVersion,
 }
 
 /// The result of a patch.
@@ -48,6 +54,27 @@ struct Target<'a> {
     kept: usize,
 }
 
+impl<'a> PatchWrite<'a> {
+    /// Creates a patch that runs promptly, with an exact clock, and forgets no removed counter for its age.
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn for_test(patch: &'a Patch, write: Write) -> PatchWrite<'a> {
+        let (now, version) = (write.written_at, ClusterVersion::LATEST);
+        PatchWrite { patch, write, later: now..now, expired_by: now, forget_until: WallTime(0), version }
+    }
+
+    /// Returns the end of the key's new lifetime, if the patch changes it.
+    fn lifetime_end(&self) -> Option<WallTime> {
+        match self.patch.ttl {
+            // A peer may forward such a patch just before this node learns of the new version.
+            PatchTtl::Key if self.version >= ClusterVersion::FOURTH || self.patch.needs_key_ttl() => {
+                self.write.expires_at
+            }
+            PatchTtl::Key | PatchTtl::PerField => None,
+            PatchTtl::Clear => Some(Lifetime::NEVER),
+        }
+    }
+}
+
 impl VersionSet {
     /// Applies a patch. Its versions get consecutive dots from `first`.
     ///
@@ -57,48 +84,104 @@ impl VersionSet {
     /// # Panics
     /// If the history already covers the dots.
     pub fn patch(&self, first: Dot, patch: PatchWrite) -> Result<AppliedPatch, VersionLimit> {
-        let PatchWrite { patch, mut write, later, expired_by } = patch;
-        let expires_at = write.expires_at.take();
-        let target = |change| Target { change, counter: Counter::default(), written_at: write.written_at, kept: 0 };
+        let lifetime_end = patch.lifetime_end();
+        let PatchWrite { patch, mut write, later, expired_by, forget_until, version: formats } = patch;
+        let written_at = write.written_at;
+        let field_expiry = write.expires_at.take().filter(|_| lifetime_end.is_none());
+        let target = |change| Target { change, counter: Counter::default(), written_at, kept: 0 };
         let mut targets = BTreeMap::from_iter(patch.changes.iter().map(|(name, change)| (name, target(change))));
-        let mut versions = SmallVec::with_capacity(self.versions.len() + targets.len() + 1);
+
+        let expired_at = Expiries::of(&self.versions).passed_by(expired_by);
+        let is_expired = |version: &&Version| version.dot != Dot::NONE && version.is_field_before(expired_at);
+        let expired_counters = resets::reset_all(self.versions.iter().filter(is_expired), expired_at, written_at)?;
+        let mut versions: SmallVec<[Version; 1]> = SmallVec::with_capacity(self.versions.len() + targets.len() + 2);
         let mut replaced = VersionSet { history: self.history.clone(), ..VersionSet::default() };
-        for version in &self.versions {
+        let mut removed = Vec::new();
+        let mut keeps_later = false;
+        for version in self.versions.iter().chain(&expired_counters) {
             let is_replaced = match version.field() {
-                None => version.is_tombstone(),
-                Some(_) if !version.is_live(expired_by) => true,
-                Some(field) => targets.get_mut(&field.name).is_some_and(|target| target.replaces(version, &later)),
+                _ if is_expired(&version) || (!version.is_live(expired_by) && version.marker().is_none()) => true,
+                None => false,
+                Some(_) if version.lifetime().is_some() => {
+                    let is_later = lifetime_end.is_some() && version.is_later(&later);
+                    keeps_later |= is_later;
+                    lifetime_end.is_some() && !is_later
+                }
+                Some(field) => {
+                    targets.get_mut(&field.name).is_some_and(|target| target.replaces(version, &later, &mut removed))
+                }
             };
-            if is_replaced { &mut replaced.versions } else { &mut versions }.push(version.clone());
+            if !is_replaced {
+                versions.push(version.clone());
+            } else if version.field().is_none() {
+                replaced.versions.push(version.clone());
+            }
         }
-        if targets.values().any(|target| target.kept > 0) {
+        if keeps_later || targets.values().any(|target| target.kept > 0) {
             // If clocks are wrong, what the patch keeps may be earlier after all.
             write.replicas_read = 0;
         }
-        targets.retain(|_, target| *target.change != FieldChange::Remove);
-        let receipt = Dot { counter: first.counter + targets.len() as u64, ..first };
-        let replicas_read = write.replicas_read;
-        let mut after = replaced.create(receipt, write)?.versions;
-        let logical_time = after.logical_time();
-        for ((name, mut target), counter) in targets.into_iter().zip(first.counter..) {
-            let dot = Dot { counter, ..first };
+        if formats >= ClusterVersion::FOURTH {
+            versions.extend(resets::reset_all(removed, written_at, written_at)?);
+        }
+        if let Some(until) = lifetime_end {
+            let marker = Marker::Lifetime(Lifetime { since: self.alive_since(expired_at).min(written_at), until });
+            versions.push(Version::draft(Field { name: "".into(), is_counter: false }, None, Some(marker), written_at));
+        }
+
+        let mut dot = first;
+        for (name, mut target) in targets.into_iter().filter(|(_, target)| *target.change != FieldChange::Remove) {
             let is_counter = !matches!(target.change, FieldChange::Set(_));
             let extras = VersionExtras {
                 field: Some(Field { name: name.clone(), is_counter }),
-                expires_at: expires_at.filter(|_| !is_counter),
+                expires_at: field_expiry.filter(|_| !is_counter),
                 ..VersionExtras::default()
             };
-            let value = Some(target.new_value(dot)?);
-            versions.push(Version { dot, value, written_at: target.written_at, logical_time, extras: extras.boxed() });
+            let value = Some(target.new_value(dot, formats)?);
+            versions.push(Version {
+                dot,
+                value,
+                written_at: target.written_at,
+                logical_time: 0,
+                extras: extras.boxed(),
+            });
+            dot.counter += 1;
+        }
+        let may_grow = dot != first;
+        let forgotten = resets::forgettable(versions.iter(), forget_until);
+        if !forgotten.is_empty() {
+            versions.retain(|version| !version.belongs_to(&forgotten));
+        }
+        for draft in versions.iter_mut().filter(|version| version.dot == Dot::NONE) {
+            draft.dot = dot;
+            dot.counter += 1;
+        }
+
+        let replicas_read = write.replicas_read;
+        let mut after = replaced.create(dot, write)?.versions;
+        let logical_time = after.logical_time();
+        for new in versions.iter_mut().filter(|version| version.logical_time == 0) {
+            new.logical_time = logical_time;
         }
         versions.retain(|version| !is_replaced(&after.history, version));
         versions.append(&mut after.versions);
         versions.sort_by_key(|version| version.dot);
         after.versions = versions;
-        if receipt != first {
+        if may_grow {
             self.check_field_limits(&after, patch.is_restore)?;
         }
-        Ok(AppliedPatch { receipt, replicas_read, versions: after })
+        Ok(AppliedPatch { receipt: dot, replicas_read, versions: after })
+    }
+
+    /// Returns the earliest time at which the key had a field or a lifetime that has not expired at `expired_at`.
+    fn alive_since(&self, expired_at: WallTime) -> WallTime {
+        let alive =
+            self.versions.iter().filter(|version| version.field().is_some() && version.written_at >= expired_at);
+        let starts = alive.filter_map(|version| match version.lifetime() {
+            Some(lifetime) => Some(lifetime.since),
+            None => version.value.as_ref().map(|_| version.written_at),
+        });
+        starts.min().unwrap_or(Lifetime::NEVER)
     }
 
     /// Merges can push a key over the limits on fields. It then still accepts the patches that do not make it larger.
@@ -142,29 +225,35 @@ impl VersionSet {
 
     /// Returns what a get sees at `now`: the [visible](VersionSet::visible) values, and then the count of each counter.
     pub fn siblings(&self, now: WallTime) -> Vec<Sibling> {
+        let expiries = Expiries::of(&self.versions);
         let sibling = |version: &Version, value| Sibling {
             dot: version.dot,
             field: version.field().cloned(),
             value,
             written_at: version.written_at,
-            expires_at: version.expires_at(),
+            expires_at: expiries.of_version(version),
         };
         let mut siblings = Vec::with_capacity(self.versions.len());
-        let mut counters = Vec::new();
-        for (version, value) in self.visible(now) {
-            if version.is_counter() {
-                counters.push((version, value));
-            } else {
-                siblings.push(sibling(version, value.clone()));
-            }
+        for (version, value) in self.visible(now).filter(|(version, _)| !version.is_counter()) {
+            siblings.push(sibling(version, value.clone()));
         }
-        counters.sort_by_key(|(version, _)| (version.field(), version.written_at));
-        for versions in counters.chunk_by(|(left, _), (right, _)| left.field() == right.field()) {
-            let mut counter = Counter::default();
-            for (_, value) in versions {
-                counter.merge(value);
+        if !self.has_counters() {
+            return siblings;
+        }
+        let expired_at = expiries.passed_by(now);
+        for versions in resets::counters(&self.versions).chunk_by(resets::is_same_field) {
+            let (expired, live) =
+                versions.split_at(versions.partition_point(|version| version.written_at < expired_at));
+            let Some(latest) = live.last().filter(|_| resets::is_shown(live)) else { continue };
+            // The expiry is a reset, which the next patch will store.
+            let mut counter = resets::merge(expired);
+            if !expired.is_empty() {
+                counter.set_count(expired_at, 0);
             }
-            siblings.extend(versions.last().map(|(latest, _)| sibling(latest, counter.to_decimal())));
+            for entries in live.iter().filter_map(|version| version.entries()) {
+                counter.merge(entries);
+            }
+            siblings.push(sibling(latest, counter.to_decimal()));
         }
         siblings
     }
@@ -178,27 +267,27 @@ impl Version {
     /// Returns the value as clients get it, which for a counter is the count of this version in decimal.
     pub fn client_value(&self) -> Option<Value> {
         let value = self.value.as_ref()?;
-        if !self.is_counter() {
-            return Some(value.clone());
-        }
-        let mut counter = Counter::default();
-        counter.merge(value);
-        Some(counter.to_decimal())
+        Some(if self.is_counter() { Counter::of([value]).to_decimal() } else { value.clone() })
     }
 }
 
 impl Target<'_> {
-    /// Takes note of a live version with the name of the field, and returns whether the change replaces it.
-    fn replaces(&mut self, version: &Version, later: &Range<WallTime>) -> bool {
-        match (self.change, version.is_counter(), &version.value) {
-            (FieldChange::Set(_), false, _) | (FieldChange::Remove, ..) => {
-                let is_later = later.contains(&version.written_at);
-                self.kept += usize::from(is_later);
-                !is_later
+    /// Takes note of a version with the name of the field, and returns whether the change replaces it. A version that
+    /// it removes goes to `removed`.
+    fn replaces<'a>(&mut self, version: &'a Version, later: &Range<WallTime>, removed: &mut Vec<&'a Version>) -> bool {
+        match (self.change, version.entries()) {
+            (FieldChange::Set(_), None) | (FieldChange::Remove, _) if version.is_later(later) => {
+                self.kept += 1;
+                false
             }
-            (FieldChange::Add(_) | FieldChange::SetCount(_), true, Some(value)) => {
-                self.counter.merge(value);
-                // Keep the newest timestamp that is not in the future, or a delayed remove could delete newer adds.
+            (FieldChange::Set(_), None) => true,
+            (FieldChange::Remove, _) => {
+                removed.push(version);
+                true
+            }
+            (FieldChange::Add(_) | FieldChange::SetCount(_), Some(entries)) => {
+                self.counter.merge(entries);
+                // Keep the newest timestamp that is not in the future, so that a late add makes no count expire early.
                 if version.written_at < later.end.max(later.start) {
                     self.written_at = self.written_at.max(version.written_at);
                 }
@@ -208,16 +297,19 @@ impl Target<'_> {
         }
     }
 
-    fn new_value(&mut self, dot: Dot) -> Result<Value, VersionLimit> {
+    fn new_value(&mut self, dot: Dot, formats: ClusterVersion) -> Result<Value, VersionLimit> {
         match self.change {
             FieldChange::Set(_) if self.kept >= MAX_SIBLINGS => {
                 return Err(VersionLimit::Siblings { siblings: self.kept + 1, max: MAX_SIBLINGS });
             }
             FieldChange::Set(value) => return Ok(value.clone()),
-            FieldChange::Add(amount) => self.counter.add(dot, *amount),
+            FieldChange::Add(amount) => {
+                let start = if formats >= ClusterVersion::FOURTH { dot.counter } else { 0 };
+                self.counter.add(dot, start, *amount);
+            }
             FieldChange::SetCount(count) => self.counter.set_count(self.written_at, *count),
-            FieldChange::Remove => unreachable!("a remove creates no version"),
+            FieldChange::Remove => unreachable!("a remove creates no value"),
         }
-        self.counter.encode().map_err(|error| VersionLimit::Bytes { bytes: error.bytes, max: error.max })
+        self.counter.encode()
     }
 }

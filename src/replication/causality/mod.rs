@@ -26,6 +26,8 @@ mod history;
 mod version_set;
 mod write;
 mod counter;
+mod lifetime;
+mod resets;
 mod fields;
 mod register;
 mod context;
@@ -42,11 +44,14 @@ pub mod entries;
 pub mod field_model;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod lifetime_tests;
 
 pub use context::{Context, ContextKey};
 pub use fields::{AppliedPatch, PatchWrite};
 pub use history::{CausalHistory, DotRange, ReplacedRetry};
+pub use lifetime::Lifetime;
 pub use register::{AcceptorRecord, Ballot, Floor, OperationResult, Register, Verdict};
-pub use version::{Operation, OperationHash, Version, VersionExtras};
+pub use version::{Marker, Operation, OperationHash, Version, VersionExtras};
 pub use version_set::{Replacement, VersionSet};
 pub use write::{CreatedVersion, Supersedes, Write};

@@ -4,7 +4,7 @@ use sloop_wire::message::{Expiry, Field, WriteMode, write_digest};
 use sloop_wire::types::{Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
-use super::Register;
+use super::{Lifetime, Register};
 
 /// A value or tombstone created by one write. A dot always identifies the same version.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,6 +40,18 @@ pub struct VersionExtras {
     pub register: Option<Box<Register>>,
     /// The field whose value this is. Such a version has no operation.
     pub field: Option<Field>,
+    /// The payload of a field's tombstone.
+    pub marker: Option<Box<Marker>>,
+}
+
+/// What a tombstone records about the fields of its key. Unlike a value, it is part of the key's
+/// [head](super::VersionSet::head), so listings and garbage collection see it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Marker {
+    /// The entries of a counter, with an offset that cancels them.
+    RemovedCounter(Value),
+    /// The key's TTL. The name of its field is empty.
+    Lifetime(Lifetime),
 }
 
 /// The idempotency key of a write: the client's operation id, and a digest that distinguishes a retry from a different
@@ -84,6 +96,12 @@ impl Version {
         self.extras.as_ref()?.field.as_ref()
     }
 
+    /// Returns [`VersionExtras::marker`].
+    #[inline]
+    pub fn marker(&self) -> Option<&Marker> {
+        self.extras.as_ref()?.marker.as_deref()
+    }
+
     /// Returns whether a retry created the version.
     pub fn is_retry(&self) -> bool {
         self.extras.as_ref().is_some_and(|extras| extras.is_retry)
@@ -110,8 +128,17 @@ impl Version {
         let value = self.value.as_ref().map_or(0, Value::len);
         let operation = self.operation().map_or(0, |operation| operation.id.as_bytes().len() + 8);
         let register = self.register().map_or(0, Register::bytes);
-        let name = self.field().map_or(0, |field| field.name.len());
-        FIXED + name + value + operation + 8 * self.replaced().len() + register
+        let field = self.field().map_or(0, |field| field.name.len() + self.marker().map_or(0, Marker::bytes));
+        FIXED + field + value + operation + 8 * self.replaced().len() + register
+    }
+}
+
+impl Marker {
+    fn bytes(&self) -> usize {
+        match self {
+            Marker::RemovedCounter(entries) => entries.len(),
+            Marker::Lifetime(lifetime) => size_of_val(lifetime),
+        }
     }
 }
 

@@ -8,6 +8,7 @@ use sloop_wire::types::{Dot, Key, Value, WallTime};
 use smallvec::SmallVec;
 
 use super::context::{VisibleOperation, encode_token, fit_in_token};
+use super::lifetime::Expiries;
 use super::{CausalHistory, Context, ContextKey, DotRange, Operation, OperationHash, Version};
 use crate::causality::digest::Digest;
 use crate::limits::MIN_LARGE_SET_BYTES;
@@ -97,14 +98,37 @@ impl VersionSet {
             let is_duplicate = |earlier: &Version| earlier.is_live(now) && earlier.is_duplicate_of(&self.versions[i]);
             self.versions[i].operation().is_none() || !self.versions[..i].iter().any(is_duplicate)
         };
-        let live = self.versions.iter().enumerate().filter(move |(_, version)| version.is_live(now));
+        let expired_at = Expiries::of(&self.versions).passed_by(now);
+        let is_live = move |version: &Version| version.is_live(now) && !version.is_field_before(expired_at);
+        let live = self.versions.iter().enumerate().filter(move |(_, version)| is_live(version));
         live.filter(move |(i, _)| is_first(*i)).filter_map(|(_, version)| Some((version, version.value.as_ref()?)))
     }
 
-    /// Returns when the last value expires: `None` if a value has no TTL, and time 0 if there are no values.
+    /// Returns whether a get at `now` finds a value, a field or a counter. This needs only the [head](VersionSet::head).
+    pub fn is_present(&self, now: WallTime) -> bool {
+        let expired_at = Expiries::of(&self.versions).passed_by(now);
+        self.visible(now).next().is_some() || self.has_unremoved_count(expired_at)
+    }
+
+    /// Returns when the last value expires, or the key's TTL ends if that is later: `None` if a value never expires,
+    /// and time 0 if there is neither.
     pub fn expires_at(&self) -> Option<WallTime> {
-        let mut expiries = self.with_values().map(|(version, _)| version.expires_at());
-        expiries.try_fold(WallTime(0), |latest, expiry| Some(latest.max(expiry?)))
+        let expiries = Expiries::of(&self.versions);
+        let mut latest = expiries.last().unwrap_or_default();
+        for (version, _) in self.with_values() {
+            latest = latest.max(expiries.of_version(version)?);
+        }
+        (!self.has_unremoved_count(expiries.last_finite())).then_some(latest)
+    }
+
+    /// Returns when the TTL that patches have given the key ends, if it is running at `now`.
+    pub fn fields_expire_at(&self, now: WallTime) -> Option<WallTime> {
+        Expiries::of(&self.versions).last().filter(|time| now < *time)
+    }
+
+    /// Returns whether any field expires, or has expired, with the key.
+    pub fn has_expiring_fields(&self) -> bool {
+        Expiries::of(&self.versions).last_finite() > WallTime(0)
     }
 
     /// Returns the context of a client that has read all versions.

@@ -104,7 +104,7 @@ impl VersionSet {
         let is_retry = is_retry && operation.is_some();
         let replicas_read = if operation.is_some() { replicas_read } else { 0 };
         let extras =
-            VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register: None, field: None }
+            VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, ..VersionExtras::default() }
                 .boxed();
         let is_put = value.is_some();
         let versions = smallvec![Version { dot, value, written_at, logical_time, extras }];
@@ -124,7 +124,7 @@ impl VersionSet {
             self.check_limits(&merged, dot, limits)?;
         } else if merged.unnamed_versions().count() > MAX_SIBLINGS {
             // Deletes with a stale context would accumulate tombstones, so this delete replaces all older tombstones.
-            for tombstone in merged.versions.iter().filter(|stored| stored.is_tombstone() && stored.dot != dot) {
+            for tombstone in merged.unnamed_versions().filter(|stored| stored.is_tombstone() && stored.dot != dot) {
                 delta.history.insert(DotRange::single(tombstone.dot));
             }
             merged = self.join(&delta);

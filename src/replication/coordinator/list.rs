@@ -352,7 +352,7 @@ fn merge_pages(
     let mut keys: Vec<Key> = Vec::new();
     for group in entries.chunk_by(|(a, _), (b, _)| a == b) {
         let merged = merge_all(group.iter().map(|(_, versions)| versions));
-        let has_value = merged.is_some_and(|merged| merged.visible(now).next().is_some());
+        let has_value = merged.is_some_and(|merged| merged.is_present(now));
         if !has_value && !unconfirmed.contains(&group[0].0) {
             continue;
         }

@@ -100,9 +100,8 @@ impl LocalWrite {
         let incomplete = patch.write.is_retry && patch.patch.adds();
         let AppliedPatch { versions, receipt, replicas_read } =
             before.unwrap_or(&VersionSet::default()).patch(first, patch)?;
-        for counter in first.counter..receipt.counter {
-            state.actor.mark_dot_used(Dot { counter, ..first });
-        }
+        state.actor.mark_dots_used(first, receipt);
+        let expires_at = expires_at.or(versions.fields_expire_at(state.cluster_time()));
         spec.replicas_read = Some(replicas_read);
         // The client has not seen the other fields, so a write with this context must not replace them.
         let context = versions.partial_context(|version| version.dot == receipt).encode(state.context_key, &spec.key);

@@ -18,7 +18,7 @@ use super::fanout::{Fanout, on_layout_mismatch};
 use super::responses::Responses;
 use super::staleness;
 use super::write::{PendingWrite, has_seen_operation};
-use crate::causality::{CausalHistory, Context, Operation, VersionSet};
+use crate::causality::{CausalHistory, Context, Lifetime, Operation, VersionSet};
 use crate::io::{Cached, LoadMode, LoadResult, Unreadable};
 use crate::limits::READ_ALL_ONE_IN;
 use crate::peer::background_work::BackgroundWork;
@@ -495,7 +495,8 @@ impl Read {
 
     /// Builds the reply to a GET. A key that was never written has no siblings, but still has a context.
     fn result(&self, state: &ShardState, versions: &VersionSet) -> ReadResult {
-        let siblings = versions.siblings(state.cluster_time());
+        let now = state.cluster_time();
+        let siblings = versions.siblings(now);
         let mut replica_names = Vec::new();
         if self.options.replica_names {
             replica_names.extend(self.responses.iter().map(|(replica, _)| state.view.node_name(*replica)));
@@ -509,7 +510,7 @@ impl Read {
             ..counts
         };
         let context = versions.context_token(state.context_key, &self.key);
-        ReadResult { siblings, context, quorum, replica_names }
+        ReadResult { siblings, fields_expire_at: versions.fields_expire_at(now), context, quorum, replica_names }
     }
 
     fn record_stats(&self, state: &mut ShardState, result: &ReadResult) {
@@ -669,7 +670,11 @@ fn list_versions(state: &ShardState, key: &Key, versions: &VersionSet) -> Versio
         field: version.field().cloned(),
         value: version.client_value(),
         written_at: version.written_at,
-        expires_at: version.expires_at(),
+        expires_at: version
+            .lifetime()
+            .map(|lifetime| lifetime.until)
+            .filter(|time| *time != Lifetime::NEVER)
+            .or(version.expires_at()),
         operation: version.operation().map(|operation| operation.id.clone()),
     });
     VersionList { versions: infos.collect(), context: versions.context_token(state.context_key, key) }

@@ -21,6 +21,7 @@ use super::timestamp::{protected_range, timestamp};
 use crate::causality::{
     Context, ContextKey, Operation, PatchWrite, Replacement, Supersedes, Version, VersionSet, Write,
 };
+use crate::ids::ClusterVersion;
 use crate::io::Cached;
 use crate::io::arrival::SentAt;
 use crate::io::store::LocalStore;
@@ -162,7 +163,7 @@ impl PendingWrite {
     /// Returns what a blind write replaces of `versions`, unless that is all of them.
     fn context_without_later(&self, state: &ShardState, versions: &VersionSet) -> Option<Context> {
         let later = protected_range(timestamp(self.first_sent, state), state.cluster_time());
-        let is_later = |version: &Version| later.contains(&version.written_at);
+        let is_later = |version: &Version| version.is_later(&later);
         let keeps_any = self.is_blind() && !self.is_patch() && versions.as_slice().iter().any(is_later);
         keeps_any.then(|| versions.partial_context(|version| !is_later(version)))
     }
@@ -180,7 +181,7 @@ impl PendingWrite {
                 || state.keys.dedup.replacement(&self.spec.key, operation.hash(), head).is_some()
         });
         let merge_keeps_values = self.read_versions.as_ref().is_some_and(|read| !read.replaces_values_of(head));
-        !replaces_values || may_be_deduplicated || merge_keeps_values
+        !replaces_values || may_be_deduplicated || merge_keeps_values || head.has_counters()
     }
 
     /// Creates the write's version on top of `newest` and appends it to the WAL. `newest` is kept up to date even if
@@ -236,17 +237,27 @@ impl PendingWrite {
             Payload::Value(value) => write.value = Some(value),
             Payload::Tombstone => {}
             Payload::Patch(patch) => {
-                let now = state.cluster_time();
-                let expired_by = if state.view.clock.is_reliable() { now } else { WallTime(0) };
-                let patch = PatchWrite { patch: &patch, write, later: protected_range(written_at, now), expired_by };
+                let patch = PatchWrite {
+                    patch: &patch,
+                    write,
+                    later: protected_range(written_at, state.cluster_time()),
+                    expired_by: state.view.clock.earliest_time_at(state.now),
+                    forget_until: forget_until(state),
+                    version: state.view.version,
+                };
                 let write = LocalWrite::append_patch(state, spec, before, dot, patch)?;
                 *newest = Some(Arc::clone(&write.versions));
                 return Ok(write);
             }
         }
-        let created = match before {
-            Some(before) => before.create(dot, write)?,
-            None => VersionSet::default().create(dot, write)?,
+        let (dot, created) = match before {
+            Some(before) if before.has_counters() && state.view.version >= ClusterVersion::FOURTH => {
+                let (last, created) = before.create_and_reset(dot, write, forget_until(state))?;
+                state.actor.mark_dots_used(dot, last);
+                (last, created)
+            }
+            Some(before) => (dot, before.create(dot, write)?),
+            None => (dot, VersionSet::default().create(dot, write)?),
         };
         let context = created.delta().context_token(state.context_key, &spec.key);
         let mut write = LocalWrite::append(state, spec, before, dot, created, context);
@@ -290,10 +301,14 @@ impl PendingWrite {
             context: context.encode(state.context_key, key),
             superseded: DotList::default(),
             written_at: version.map(|version| version.written_at).unwrap_or_default(),
-            expires_at: version.and_then(Version::expires_at),
+            expires_at: if self.is_patch() {
+                newest.fields_expire_at(state.cluster_time())
+            } else {
+                version.and_then(Version::expires_at)
+            },
             deduplicated: true,
             // Two earlier attempts may have been applied, unaware of each other.
-            incomplete: self.options.retry && matches!(&self.payload, Payload::Patch(patch) if patch.adds()),
+            incomplete: self.options.retry && self.adds(),
             quorum: QuorumReport::default(),
         };
         // The reply will claim that W replicas have the write, so all of them must recognize the next retry. This node
@@ -354,6 +369,10 @@ impl PendingWrite {
         matches!(self.payload, Payload::Patch(_))
     }
 
+    fn adds(&self) -> bool {
+        matches!(&self.payload, Payload::Patch(patch) if patch.adds())
+    }
+
     /// Returns whether this is a delete without a context. It deletes whatever a read quorum holds.
     pub(super) fn is_blind_delete(&self) -> bool {
         matches!(self.payload, Payload::Tombstone) && self.is_blind()
@@ -367,6 +386,12 @@ impl PendingWrite {
     fn is_on_replica(&self, state: &ShardState) -> bool {
         state.view.is_write_replica(state.view.me, self.spec.partition)
     }
+}
+
+/// Returns the time up to which removed counters have outlived the grace period of tombstones.
+fn forget_until(state: &ShardState) -> WallTime {
+    let grace_ms = u64::try_from(state.tombstone_grace.as_millis()).unwrap_or(u64::MAX);
+    WallTime(state.view.clock.earliest_time_at(state.now).0.saturating_sub(grace_ms))
 }
 
 /// Authenticates and decodes a client's context.

@@ -71,7 +71,7 @@ impl GarbageCollector {
             Cursor::Values => self.value_drop_horizon(state, partition),
             Cursor::ExpiredKeys => Some(self.expiry_time(state)?.offset_by(-millis(retry_delay(self.grace)))),
             Cursor::ExpiredRegisters => Some(self.expiry_time(state)?.offset_by(-millis(expiry_delay(self.grace)))),
-            Cursor::Tombstones => self.horizon(state),
+            Cursor::ExpiredFields | Cursor::Tombstones => self.horizon(state),
         }
     }
 

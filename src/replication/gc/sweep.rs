@@ -39,24 +39,32 @@ pub(super) enum Cursor {
     ExpiredKeys,
     /// Finds expired linearizable keys.
     ExpiredRegisters,
+    /// Finds keys whose fields have expired together. They count as deleted at that time.
+    ExpiredFields,
     /// Finds keys without values.
     Tombstones,
 }
 
 impl Cursor {
-    const ALL: [Cursor; 4] = [Cursor::Values, Cursor::ExpiredKeys, Cursor::ExpiredRegisters, Cursor::Tombstones];
+    const ALL: [Cursor; 5] =
+        [Cursor::Values, Cursor::ExpiredKeys, Cursor::ExpiredRegisters, Cursor::ExpiredFields, Cursor::Tombstones];
     /// The cursors that find keys for rounds.
-    const COLLECTING: [Cursor; 3] = [Cursor::ExpiredKeys, Cursor::ExpiredRegisters, Cursor::Tombstones];
+    const COLLECTING: [Cursor; 4] =
+        [Cursor::ExpiredKeys, Cursor::ExpiredRegisters, Cursor::ExpiredFields, Cursor::Tombstones];
 
     fn queue(self) -> GcQueue {
-        if self == Cursor::Tombstones { GcQueue::Tombstones } else { GcQueue::Expiring }
+        match self {
+            Cursor::Values | Cursor::ExpiredKeys | Cursor::ExpiredRegisters => GcQueue::Expiring,
+            Cursor::ExpiredFields => GcQueue::ExpiringFields,
+            Cursor::Tombstones => GcQueue::Tombstones,
+        }
     }
 
     fn includes(self, key: &Key) -> bool {
         match self {
             Cursor::ExpiredKeys => !key.is_linearizable(),
             Cursor::ExpiredRegisters => key.is_linearizable(),
-            Cursor::Values | Cursor::Tombstones => true,
+            Cursor::Values | Cursor::ExpiredFields | Cursor::Tombstones => true,
         }
     }
 }
@@ -425,7 +433,7 @@ mod tests {
     #[test]
     fn expired_keys_do_not_wait_for_a_backlog_of_tombstones() {
         let mut view = View::standalone("a", ShardMap { count: 1, salt: 0 }, 1);
-        (view.epoch, view.version, view.clock.offset_ms) = (1, ClusterVersion::SECOND, Some(0));
+        (view.epoch, view.version, view.clock.offset_ms) = (1, ClusterVersion::LATEST, Some(0));
         let now = Now { wall: WallTime(1 << 40), ..Now::default() };
         let state = ShardState::new(now, ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view));
         let mut gc = GarbageCollector::new(now.instant, Duration::from_secs(3_600), Some(now.wall));

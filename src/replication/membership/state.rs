@@ -172,7 +172,7 @@ impl MembershipState {
             watermark: self.table.local_record().watermark.current,
             payload,
             timestamps: self.clocks.timestamps(now, to),
-            lag_report: (self.table.version() >= ClusterVersion::THIRD).then(|| self.slowness.report()),
+            lag_report: Some(self.slowness.report()),
         };
         self.detector.flush(wrap, reply_to, env);
     }

@@ -155,7 +155,7 @@ fn to_member(state: &MembershipState, record: &MemberRecord) -> Member {
     let is_removed = record.is_removed();
     let liveness =
         if is_removed || record.is_rolled_back() { Liveness::Down } else { state.detector.liveness(record.node) };
-    let slowness = if liveness == Liveness::Down || state.table.version() < ClusterVersion::THIRD {
+    let slowness = if liveness == Liveness::Down {
         None
     } else if record.node == state.table.local_id() {
         state.slowness.report().slowness

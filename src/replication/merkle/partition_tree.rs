@@ -57,6 +57,8 @@ pub enum KeyContent {
     Expiring,
     /// Only tombstones.
     Tombstones,
+    /// Like `Expiring`, but a patch has given the key a TTL.
+    ExpiringFields,
 }
 
 /// The root of a partition's tree, and the size of the partition.
@@ -105,7 +107,9 @@ impl PartitionSummary {
         self.root ^= delta.digest;
         self.keys = self.keys.wrapping_add_signed(change(|content| content != KeyContent::Absent));
         self.tombstones = self.tombstones.wrapping_add_signed(change(|content| content == KeyContent::Tombstones));
-        self.expiring = self.expiring.wrapping_add_signed(change(|content| content == KeyContent::Expiring));
+        self.expiring = self.expiring.wrapping_add_signed(change(|content| {
+            matches!(content, KeyContent::Expiring | KeyContent::ExpiringFields)
+        }));
         self.bytes = self.bytes.wrapping_add_signed(delta.bytes);
     }
 
@@ -199,6 +203,7 @@ impl KeyContent {
             None => KeyContent::Absent,
             Some(None) => KeyContent::Permanent,
             Some(Some(WallTime(0))) => KeyContent::Tombstones,
+            Some(Some(_)) if versions.is_some_and(VersionSet::has_expiring_fields) => KeyContent::ExpiringFields,
             Some(Some(_)) => KeyContent::Expiring,
         }
     }
@@ -209,6 +214,7 @@ impl KeyContent {
             KeyContent::Absent | KeyContent::Permanent => None,
             KeyContent::Expiring => Some(GcQueue::Expiring),
             KeyContent::Tombstones => Some(GcQueue::Tombstones),
+            KeyContent::ExpiringFields => Some(GcQueue::ExpiringFields),
         }
     }
 }

@@ -50,6 +50,12 @@ impl ClusterClock {
         self.offset_ms.is_some() && self.uncertainty.ahead_ms == 0
     }
 
+    /// Returns a time that has certainly passed, which is time 0 if too few clocks are known.
+    pub(crate) fn earliest_time_at(self, now: Now) -> WallTime {
+        let ahead_ms = if self.offset_ms.is_some() { self.uncertainty.ahead_ms } else { u64::MAX };
+        WallTime(self.time_at(now).0.saturating_sub(ahead_ms))
+    }
+
     /// Returns how wrong [`ClusterClock::time_at`] may be.
     #[inline]
     pub(crate) fn uncertainty_at(self, now: Now) -> Uncertainty {

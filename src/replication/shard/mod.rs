@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use sloop_hedging::peers::Health;
-use sloop_wire::message::{OperationNumber, Refusal, Request, ServerError};
+use sloop_wire::message::{OperationNumber, PatchTtl, Refusal, Request, ServerError};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 
@@ -387,11 +387,18 @@ impl Shard {
     /// Starts a client's request, unless the store or the shard has no room for it. A write that the store rejects for
     /// another reason goes to another replica.
     #[inline]
-    fn on_request(&mut self, reply_to: ReplyTo, request: Request, store: &mut impl LocalStore) {
+    fn on_request(&mut self, reply_to: ReplyTo, mut request: Request, store: &mut impl LocalStore) {
         let Shard { state, coordinator, paxos, .. } = self;
-        if matches!(request, Request::Patch(_)) && state.view.version < ClusterVersion::THIRD {
-            let error = ServerError::NotFinalized { needed: ClusterVersion::THIRD.0, active: state.view.version.0 };
-            return state.reply(reply_to.requester, Err(error));
+        if let Request::Patch(patch) = &mut request
+            && state.view.version < ClusterVersion::FOURTH
+        {
+            if patch.needs_key_ttl() {
+                let error =
+                    ServerError::NotFinalized { needed: ClusterVersion::FOURTH.0, active: state.view.version.0 };
+                return state.reply(reply_to.requester, Err(error));
+            }
+            // Every TTL still applies per field, and older nodes could not decode the flag.
+            patch.ttl = PatchTtl::Key;
         }
         let key = linearizable_key(&request);
         let mut store_error = None;

@@ -48,6 +48,13 @@ impl Actor {
         self.counter = dot.counter;
     }
 
+    /// Records that versions were created with the dots from `first` up to, but excluding, `end`.
+    pub(crate) fn mark_dots_used(&mut self, first: Dot, end: Dot) {
+        for counter in first.counter..end.counter {
+            self.mark_dot_used(Dot { counter, ..first });
+        }
+    }
+
     /// Returns whether a history contains dots of this actor that this shard never created. Such a history predates a
     /// disk rollback, and is harmless once the shard has switched to a fresh actor.
     pub(crate) fn has_unknown_dots(&self, history: &CausalHistory) -> bool {

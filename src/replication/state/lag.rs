@@ -12,7 +12,7 @@ use sloop_wire::types::{Instant, NodeId};
 use super::ShardState;
 use super::continuations::RpcPurpose;
 use super::verdict::Verdict;
-use crate::ids::{ClusterVersion, LoadId};
+use crate::ids::LoadId;
 use crate::io::{Effect, LoadResult};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult};
 use crate::ring::{CoreLags, LAG_PERIOD, Lags, Member, Proximity, Resource, TOLERATED_LAG_MS};
@@ -163,7 +163,7 @@ impl ShardState {
     /// Records that the core has a request, and so has to measure its lags.
     #[inline]
     pub(crate) fn keep_measuring_lags(&mut self) {
-        if self.lag.probe_at.is_none() && self.view.version >= ClusterVersion::THIRD && self.view.members.len() > 1 {
+        if self.lag.probe_at.is_none() && self.view.members.len() > 1 {
             self.lag.start(self.now.instant);
         }
         self.lag.requested_at = self.now.instant;

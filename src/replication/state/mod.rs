@@ -21,6 +21,7 @@ pub(crate) mod fences;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::{PeerCore, PeerTracker};
@@ -85,6 +86,8 @@ pub(crate) struct ShardState {
     pub(crate) ring: Ring,
     /// N, and the default R and W.
     pub(crate) quorums: Quorums,
+    /// Minimum lifetime of a tombstone, and of a removed counter.
+    pub(crate) tombstone_grace: Duration,
     /// Whether a WAL write has failed, after which this shard rejects writes.
     pub(crate) wal_failed: bool,
     /// Whether this node is known to have been rolled back. It no longer votes, and is about to exit.
@@ -168,6 +171,7 @@ impl ShardState {
             has_data: view.has_data(&view.layout, view.me),
             has_distant_members: !view.max_rtt().is_zero(),
             view,
+            tombstone_grace: config.tombstone_grace,
             wal_failed: false,
             is_rolled_back: false,
             is_saturated: false,

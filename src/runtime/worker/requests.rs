@@ -275,7 +275,6 @@ impl Worker {
         Context {
             now: self.now.instant,
             cluster_time: self.parts.driver.shard.view().clock.time_at(self.now),
-            cluster_version: self.parts.driver.shard.view().version,
             ring: self.parts.ring,
             metrics: &self.parts.metrics,
             memory_bytes: self.resident_memory.bytes(),

@@ -23,9 +23,10 @@
 //! `counted` is 1 if the hint counted towards W.
 //!
 //! In a leaf delta, `contents` describes the key before (2 bits) and after (the next 2 bits): 0 absent, 1 a value that
-//! never expires, 2 only expiring values, 3 only tombstones. The upper half of that byte is the length of `bytes`, the
-//! zigzag-encoded change in size. `queued at` follows if the previous contents were 2 or 3. Without it, most leaf
-//! deltas take 10 bytes, and none takes more than 17.
+//! never expires, 2 only expiring values, 3 only tombstones, 4 fields that expire together. The upper half of that
+//! byte is the length of `bytes`, the zigzag-encoded change in size. If a code has more than 2 bits, another such byte
+//! comes first, with the upper bits and a length of 15. `queued at` follows if the previous contents were 2 or more.
+//! Without it, most leaf deltas take 10 bytes, and none takes more than 18.
 //!
 //! The checksum covers the segment's salt, the length, and everything from the LSN on. A batch header repeats the salt
 //! and the WAL's id, so that recovery can use it even if the segment header is corrupt.
@@ -253,9 +254,14 @@ fn get_versions_record(from: &mut Reader, key: Key, is_full_state: bool) -> Resu
 
 fn get_leaf_delta(from: &mut Reader) -> Result<LeafDelta, DecodeError> {
     let digest = from.u64("digest of a leaf delta")?;
-    let head = from.u8("contents of a leaf delta")?;
-    let before = content(head & 3);
-    let after = content(head >> 2 & 3);
+    let mut head = from.u8("contents of a leaf delta")?;
+    let mut high_bits = 0;
+    if head >> 4 == WIDE_CONTENTS {
+        high_bits = head;
+        head = from.u8("contents of a leaf delta")?;
+    }
+    let before = content(head & 3 | (high_bits & 3) << 2)?;
+    let after = content(head >> 2 & 3 | high_bits & 12)?;
     let length = usize::from(head >> 4);
     if length > 8 {
         return Err(DecodeError::UnknownTag { what: "length of a leaf delta", tag: length as u64 });
@@ -269,12 +275,21 @@ fn get_leaf_delta(from: &mut Reader) -> Result<LeafDelta, DecodeError> {
     Ok(LeafDelta { digest, before, after, bytes, queued_at })
 }
 
-/// The key contents, indexed by their two-bit code.
-const CONTENTS: [KeyContent; 4] =
-    [KeyContent::Absent, KeyContent::Permanent, KeyContent::Expiring, KeyContent::Tombstones];
+/// The key contents, indexed by their code.
+const CONTENTS: [KeyContent; 5] = [
+    KeyContent::Absent,
+    KeyContent::Permanent,
+    KeyContent::Expiring,
+    KeyContent::Tombstones,
+    KeyContent::ExpiringFields,
+];
 
-fn content(bits: u8) -> KeyContent {
-    CONTENTS[usize::from(bits & 3)]
+/// The invalid length that marks a byte with the upper bits of the contents.
+const WIDE_CONTENTS: u8 = 15;
+
+fn content(code: u8) -> Result<KeyContent, DecodeError> {
+    let unknown = DecodeError::UnknownTag { what: "contents of a leaf delta", tag: code.into() };
+    CONTENTS.get(usize::from(code)).copied().ok_or(unknown)
 }
 
 fn content_bits(content: KeyContent) -> u8 {
@@ -285,7 +300,11 @@ fn put_leaf_delta(out: &mut Vec<u8>, LeafDelta { digest, before, after, bytes, q
     let bytes = (bytes.cast_unsigned() << 1) ^ (bytes >> 63).cast_unsigned();
     let length = 8 - bytes.leading_zeros() / 8;
     out.put_u64_le(digest);
-    out.put_u8(content_bits(before) | content_bits(after) << 2 | (length as u8) << 4);
+    let (old, new) = (content_bits(before), content_bits(after));
+    if old > 3 || new > 3 {
+        out.put_u8(old >> 2 | new & 12 | WIDE_CONTENTS << 4);
+    }
+    out.put_u8(old & 3 | (new & 3) << 2 | (length as u8) << 4);
     out.put_uint_le(bytes, length as usize);
     if before.queue().is_some() {
         put_varint(out, queued_at.0);
@@ -509,14 +528,15 @@ mod tests {
     #[test]
     fn leaf_deltas_round_trip_and_are_compact() {
         for bytes in [0, 1, -1, 63, -64, 64, 255, -256, 1 << 20, i64::from(u32::MAX), i64::MAX, i64::MIN] {
-            for (before, after) in (0..16).map(|bits: u8| (content(bits), content(bits >> 2))) {
+            for (before, after) in CONTENTS.into_iter().flat_map(|before| CONTENTS.map(|after| (before, after))) {
                 let (queued_at, time_bytes) = if before.queue().is_some() { (1 << 41, 6) } else { (0, 0) };
                 let leaf_delta =
                     LeafDelta { digest: u64::MAX - 5, before, after, bytes, queued_at: WallTime(queued_at) };
                 assert_eq!(read(Mutation::Remove { leaf_delta }), Record::Drop { key: key("k"), leaf_delta });
                 let mut encoded = Vec::new();
                 put_leaf_delta(&mut encoded, leaf_delta);
-                let length = encoded.len() - time_bytes;
+                let length =
+                    encoded.len() - time_bytes - usize::from([before, after].contains(&KeyContent::ExpiringFields));
                 assert!(length <= 17);
                 assert!(length <= 10 || !(-128..128).contains(&bytes), "{bytes} takes {length}");
             }

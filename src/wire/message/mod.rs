@@ -17,12 +17,13 @@ pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition
 pub use error::{ContextError, Precondition, ServerError, VersionLimit, describe_failed_write};
 pub use group::{Group, Watch};
 pub use linearizable::{OperationNumber, context_revision, revision_context};
-pub use patch::{Field, FieldChange, Patch};
+pub use patch::{Field, FieldChange, Patch, PatchTtl};
 pub use program::{ApplyRequest, Interpreter, Program, ProgramEffect};
 pub use refusal::Refusal;
 
 use super::ring::{InvalidLayout, LayoutId, Partition, Ring, ShardMap};
 use super::types::{ClusterId, CoreId, Dot, DotList, Key, NodeId, OperationId, Value, WallTime};
+use crate::handshake::Features;
 use crate::limits::{
     DEFAULT_TIMEOUT, MAX_NODES, MAX_PAGE_KEYS, MAX_TIMEOUT, MAX_TTL, MAX_WAITING_VALUE_BYTES, MIN_TTL,
 };
@@ -90,7 +91,7 @@ pub struct RequestOptions {
     pub max_staleness_ms: Option<u32>,
     /// When the request was sent, which lets a node drop it if it was queued for too long.
     pub send_time: Option<SendTime>,
-    /// When the values of a PUT, patch or edit expire, or `None` for never. Invalid on other requests.
+    /// When the value of a PUT or edit, or the key of a patch, expires, or `None` for never. Invalid on other requests.
     pub expiry: Option<Expiry>,
     /// Asks for the names of the replicas that responded to a GET.
     pub replica_names: bool,
@@ -397,7 +398,7 @@ pub struct Sibling {
     pub value: Value,
     /// When the write was first sent, in cluster time.
     pub written_at: WallTime,
-    /// When the value expires; `None` for never.
+    /// When the value expires, by its own TTL or with the fields of its key; `None` for never.
     pub expires_at: Option<WallTime>,
 }
 
@@ -406,6 +407,9 @@ pub struct Sibling {
 pub struct ReadResult {
     /// All live values, sorted by dot, and then one for each counter. Empty if the key is absent or deleted.
     pub siblings: Vec<Sibling>,
+    /// When the key's fields and counters expire, if a patch has given it a TTL that is still running. The TTL outlasts
+    /// the removal of the last field.
+    pub fields_expire_at: Option<WallTime>,
     /// The causal context. A write that passes it back replaces exactly these siblings. A key that was never written
     /// has a context too.
     pub context: Bytes,
@@ -429,7 +433,7 @@ pub struct WriteResult {
     pub superseded: DotList,
     /// When the write was first sent, in cluster time. 0 if `dot` is [`Dot::NONE`].
     pub written_at: WallTime,
-    /// When the value expires; `None` for never.
+    /// When the value of a put, or the key of a patch, expires; `None` for never.
     pub expires_at: Option<WallTime>,
     /// Whether an earlier attempt with the same operation id performed the write. Never set on a first attempt.
     pub deduplicated: bool,
@@ -460,7 +464,7 @@ pub struct VersionInfo {
     pub dot: Dot,
     /// The name of the node that created the version, or the actor id in hexadecimal if that node is unknown.
     pub node: String,
-    /// The field that the version belongs to, if any.
+    /// The field that the version belongs to, if any. A tombstone with an empty name holds the TTL of the key.
     pub field: Option<Field>,
     /// The value; `None` for a tombstone.
     pub value: Option<Value>,
@@ -596,6 +600,19 @@ impl Reply {
         }
     }
 
+    fn for_older_client(&self, features: Features) -> Option<Outcome> {
+        match self {
+            _ if !features.contains(Features::FIELDS) && self.has_fields() => {
+                let reason = "the key has fields, which this client cannot read: upgrade the client to 0.3 or later";
+                Some(Err(ServerError::WrongKeyKind { reason: reason.to_owned() }))
+            }
+            Reply::Read(found) if !features.contains(Features::KEY_TTL) && found.fields_expire_at.is_some() => {
+                Some(Ok(Reply::Read(ReadResult { fields_expire_at: None, ..found.clone() })))
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the quorum report, or `None` if the reply has none.
     pub fn quorum_mut(&mut self) -> Option<&mut QuorumReport> {
         match self {
@@ -609,18 +626,14 @@ impl Reply {
 }
 
 impl ClientResponse {
-    /// Returns the response for a client without [`FIELDS`](crate::handshake::Features::FIELDS), in which an error
-    /// replaces each reply that has fields. Returns `None` if there is no such reply.
+    /// Returns the response for a client that has only these features, or `None` if it can read this one.
     #[inline]
-    pub fn without_fields(&self) -> Option<ClientResponse> {
-        let has_fields = |outcome: &Outcome| outcome.as_ref().is_ok_and(Reply::has_fields);
-        let reason = "the key has fields, which this client cannot read: upgrade the client to 0.3 or later";
-        let error = || Err(ServerError::WrongKeyKind { reason: reason.to_owned() });
+    pub fn for_older_client(&self, features: Features) -> Option<ClientResponse> {
+        let adapt = |outcome: &Outcome| outcome.as_ref().ok()?.for_older_client(features);
         match self {
-            ClientResponse::Single(outcome) if has_fields(outcome) => Some(ClientResponse::Single(error())),
-            ClientResponse::Batch(outcomes) if outcomes.iter().any(has_fields) => {
-                let outcomes =
-                    outcomes.iter().map(|outcome| if has_fields(outcome) { error() } else { outcome.clone() });
+            ClientResponse::Single(outcome) => adapt(outcome).map(ClientResponse::Single),
+            ClientResponse::Batch(outcomes) if outcomes.iter().any(|outcome| adapt(outcome).is_some()) => {
+                let outcomes = outcomes.iter().map(|outcome| adapt(outcome).unwrap_or_else(|| outcome.clone()));
                 Some(ClientResponse::Batch(outcomes.collect()))
             }
             _ => None,

@@ -20,7 +20,7 @@ pub struct Field {
 pub enum FieldChange {
     /// Replaces the field's value.
     Set(Value),
-    /// Removes both the value and the counter of this name.
+    /// Removes the value of this name, and takes the adds that the coordinator has seen out of the counter.
     Remove,
     /// Adds to the counter, which starts at 0 and wraps around.
     Add(i64),
@@ -28,18 +28,34 @@ pub enum FieldChange {
     SetCount(i64),
 }
 
+/// What a patch does to the time to live of its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum PatchTtl {
+    /// The patch's expiry becomes the key's, so that all fields and counters expire together. A patch without one
+    /// leaves the key's expiry alone.
+    #[default]
+    Key,
+    /// The key no longer expires. The patch must not have an expiry.
+    Clear,
+    /// The patch's expiry applies to each field that it sets, as in sloop 0.3. This is for restoring such fields.
+    PerField,
+}
+
 /// Change some fields of a key atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Patch {
     /// An ordinary key.
     pub key: Key,
-    /// From 1 to [`MAX_FIELDS`] changes in any order, each with a different name.
+    /// Up to [`MAX_FIELDS`] changes in any order, each with a different name. A patch that changes the key's time to
+    /// live needs none.
     pub changes: Vec<(Arc<str>, FieldChange)>,
+    /// What the patch does to the key's time to live.
+    pub ttl: PatchTtl,
     /// Lifts the key's limits, as [`WriteMode::RestoredSibling`] does. It needs the `admin` permission.
     pub is_restore: bool,
     /// The client's id for this patch, by which a retry is recognized.
     pub operation: Option<OperationId>,
-    /// The expiry applies to each field that the patch sets.
+    /// [`Patch::ttl`] says what the expiry applies to.
     pub options: RequestOptions,
 }
 
@@ -57,7 +73,14 @@ impl FieldChange {
 impl Patch {
     /// Creates a patch with the cluster's default options.
     pub fn new(key: Key, changes: Vec<(Arc<str>, FieldChange)>) -> Patch {
-        Patch { key, changes, is_restore: false, operation: None, options: RequestOptions::default() }
+        let options = RequestOptions::default();
+        Patch { key, changes, ttl: PatchTtl::Key, is_restore: false, operation: None, options }
+    }
+
+    /// Whether the patch has no meaning unless a time to live belongs to the key, so that sloop 0.3 rejects it.
+    pub fn needs_key_ttl(&self) -> bool {
+        let sets = || self.changes.iter().any(|(_, change)| matches!(change, FieldChange::Set(_)));
+        self.ttl == PatchTtl::Clear || (self.options.expiry.is_some() && !sets())
     }
 
     /// Whether the patch adds to a counter, so that it must not be applied twice.
@@ -87,12 +110,14 @@ impl Patch {
             };
             seahash::hash([seahash::hash(name.as_bytes()), tag, argument].map(u64::to_le_bytes).as_flattened())
         });
-        digests.fold(0, u64::wrapping_add)
+        // The digest of a set already covers the expiry.
+        let ttl = || write_digest(Some(&Value::default()), &WriteMode::Blind, self.options.expiry);
+        digests.fold(if self.needs_key_ttl() { ttl() } else { 0 }, u64::wrapping_add)
     }
 
     pub(super) fn validate(&self) -> Result<(), ServerError> {
-        if self.changes.is_empty() {
-            return Err(malformed("the patch is empty: set, remove or add to at least one field"));
+        if self.changes.is_empty() && !self.needs_key_ttl() {
+            return Err(malformed("the patch is empty: set, remove or add to at least one field, or change the TTL"));
         }
         if self.changes.len() > MAX_FIELDS {
             return Err(VersionLimit::Fields { fields: self.changes.len(), max: MAX_FIELDS }.into());
@@ -109,12 +134,14 @@ impl Patch {
         if self.bytes() > MAX_FIELDS_BYTES {
             return Err(VersionLimit::FieldBytes { bytes: self.bytes(), max: MAX_FIELDS_BYTES }.into());
         }
-        let sets = self.changes.iter().any(|(_, change)| matches!(change, FieldChange::Set(_)));
-        if self.options.expiry.is_some() && !sets {
-            return Err(malformed(
-                "the patch has an expiry but sets no field, and counters never expire: omit the expiry",
-            ));
+        match self.ttl {
+            PatchTtl::Clear if self.options.expiry.is_some() => {
+                Err(malformed("the patch both sets and clears the TTL: do only one"))
+            }
+            PatchTtl::PerField if self.needs_key_ttl() => {
+                Err(malformed("the patch has an expiry for the fields that it sets, but sets none: omit the expiry"))
+            }
+            _ => Ok(()),
         }
-        Ok(())
     }
 }

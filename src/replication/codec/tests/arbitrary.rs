@@ -13,8 +13,8 @@ use sloop_wire::handshake::{
 use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::message::{
     Change, ClientRequest, ClientResponse, ContextError, Delete, Edit, Expiry, Field, FieldChange, Get, ListKeys,
-    NodeInfo, OperationNumber, Outcome, Page, Patch, Precondition, Put, QuorumReport, ReadResult, Refusal, Reply,
-    Request, RequestOptions, RingMap, RingNode, SendTime, ServerError, SetCondition, Sibling, TouchCondition,
+    NodeInfo, OperationNumber, Outcome, Page, Patch, PatchTtl, Precondition, Put, QuorumReport, ReadResult, Refusal,
+    Reply, Request, RequestOptions, RingMap, RingNode, SendTime, ServerError, SetCondition, Sibling, TouchCondition,
     VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
 };
 use sloop_wire::request::MAX_PAGE_LIMIT;
@@ -107,7 +107,7 @@ prop_compose! {
         field in field(),
     ) -> VersionExtras {
         let replaced = replaced.into();
-        VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register: None, field }
+        VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register: None, field, marker: None }
     }
 }
 
@@ -231,12 +231,12 @@ fn patch() -> BoxedStrategy<Request> {
     (
         key(),
         vec(("[a-zü]{1,9}".prop_map(Arc::from), change), 0..4),
-        any::<bool>(),
+        (proptest::sample::select(&[PatchTtl::Key, PatchTtl::Clear, PatchTtl::PerField]), any::<bool>()),
         option::of(operation_id()),
         write_options(),
     )
-        .prop_map(|(key, changes, is_restore, operation, options)| {
-            Request::Patch(Patch { key, changes, is_restore, operation, options })
+        .prop_map(|(key, changes, (ttl, is_restore), operation, options)| {
+            Request::Patch(Patch { key, changes, ttl, is_restore, operation, options })
         })
         .boxed()
 }
@@ -302,9 +302,9 @@ prop_compose! {
 fn read_reply() -> BoxedStrategy<Reply> {
     let sibling = (dot(), field(), value(), wall_time(), expires_at())
         .prop_map(|(dot, field, value, written_at, expires_at)| Sibling { dot, field, value, written_at, expires_at });
-    (vec(sibling, 0..4), bytes(0..90), quorum_report(), vec("[a-z]{0,9}", 0..4))
-        .prop_map(|(siblings, context, quorum, replica_names)| {
-            Reply::Read(ReadResult { siblings, context, quorum, replica_names })
+    (vec(sibling, 0..4), bytes(0..90), quorum_report(), vec("[a-z]{0,9}", 0..4), expires_at())
+        .prop_map(|(siblings, context, quorum, replica_names, fields_expire_at)| {
+            Reply::Read(ReadResult { siblings, context, quorum, fields_expire_at, replica_names })
         })
         .boxed()
 }

@@ -10,8 +10,8 @@ use bytes::{Bytes, BytesMut};
 use sloop_wire::handshake::{ConnectionKind, Features, HandshakeReply, Limits, SUPPORTED_VERSIONS, Token, Welcome};
 use sloop_wire::message::{
     Change, ContextError, Delete, Edit, EditError, EditResult, Expiry, Field, FieldChange, Group, ListKeys, NodeInfo,
-    OperationNumber, Page, Patch, Precondition, RingMap, RingNode, SendTime, SetCondition, TouchCondition, VersionInfo,
-    VersionLimit, VersionList, Watch, WriteResult,
+    OperationNumber, Page, Patch, PatchTtl, Precondition, RingMap, RingNode, SendTime, SetCondition, TouchCondition,
+    VersionInfo, VersionLimit, VersionList, Watch, WriteResult,
 };
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
@@ -26,6 +26,7 @@ use crate::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, decode_peer_response, encode_peer_error,
     encode_peer_response,
 };
+use crate::ids::ClusterVersion;
 use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::background_work::BackgroundWork;
@@ -310,6 +311,7 @@ fn requests() -> Vec<Sample> {
         single("delete-age", aged(delete.clone())),
         single("delete-context", delete),
         single("patch", Request::Patch(Patch::new(key("cart:17"), changes))),
+        single("patch-clear-ttl", Request::Patch(Patch { ttl: PatchTtl::Clear, ..Patch::new(key("cart:17"), vec![]) })),
         single("edit-touch", edit(Change::Touch(TouchCondition::IfExpiring))),
         single("edit-add", edit(Change::Add(-2))),
         single("edit-set", set),
@@ -339,10 +341,17 @@ fn responses() -> Vec<Sample> {
         }],
         context: context.clone(),
         quorum: quorum_report(),
+        fields_expire_at: None,
         replica_names: vec![],
     });
     let empty = |quorum, replica_names| {
-        Reply::Read(ReadResult { siblings: vec![], context: Bytes::new(), quorum, replica_names })
+        Reply::Read(ReadResult {
+            siblings: vec![],
+            context: Bytes::new(),
+            quorum,
+            fields_expire_at: None,
+            replica_names,
+        })
     };
     let absent = empty(QuorumReport::default(), vec![]);
     let named = empty(quorum_report(), vec!["node-a".to_owned(), "node-c".to_owned()]);
@@ -399,6 +408,7 @@ fn responses() -> Vec<Sample> {
         siblings: siblings_of_fields.into(),
         context: Bytes::new(),
         quorum: quorum_report(),
+        fields_expire_at: None,
         replica_names: vec![],
     };
     let single = |name, reply| Sample::response(name, ClientResponse::Single(Ok(reply)));
@@ -406,7 +416,8 @@ fn responses() -> Vec<Sample> {
         single("read", found),
         single("read-absent", absent.clone()),
         single("read-names", named),
-        single("read-fields", Reply::Read(fields)),
+        single("read-fields", Reply::Read(fields.clone())),
+        single("read-expiring-fields", Reply::Read(ReadResult { fields_expire_at: Some(WallTime(9)), ..fields })),
         single("write", written.clone()),
         single("edit", edited),
         single("siblings", siblings),
@@ -640,8 +651,7 @@ fn stored() -> Vec<Sample> {
         is_retry: true,
         replicas_read: 2,
         replaced: smallvec![OperationHash(0x1234), OperationHash(0x5678)],
-        register: None,
-        field: None,
+        ..VersionExtras::default()
     };
     let full = Version {
         dot: dot(0xa, 7),
@@ -669,10 +679,16 @@ fn stored() -> Vec<Sample> {
         &Patch::new(key("k"), vec![("a".into(), FieldChange::Set(text("2"))), ("n".into(), FieldChange::Add(-2))]);
     let operation = operation_id().map(|id| Operation::new(id, patch.digest()));
     let write = Write { operation, ..Write::for_test(None, Supersedes::All) };
-    let patch = PatchWrite { patch, write, later: WallTime(0)..WallTime(0), expired_by: WallTime(0) };
+    let patch = PatchWrite { version: ClusterVersion::THIRD, ..PatchWrite::for_test(patch, write) };
+    let fields = VersionSet::default().patch(dot(0xa, 1), patch).unwrap().versions;
+    let patch = &Patch::new(key("k"), vec![("m".into(), FieldChange::Add(1)), ("n".into(), FieldChange::Remove)]);
+    let write =
+        Write { written_at: WallTime(5), expires_at: Some(WallTime(9)), ..Write::for_test(None, Supersedes::All) };
+    let markers = fields.patch(dot(0xb, 1), PatchWrite::for_test(patch, write)).unwrap().versions;
     vec![
         Sample::versions("empty", VersionSet::default()),
-        Sample::versions("fields", VersionSet::default().patch(dot(0xa, 1), patch).unwrap().versions),
+        Sample::versions("fields", fields),
+        Sample::versions("markers", markers),
         Sample::versions("two", two_versions()),
         Sample::versions("all", all),
         Sample::versions("register", register.into_versions(7, Some(text("-1")), WallTime(1), None)),

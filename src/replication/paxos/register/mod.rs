@@ -265,6 +265,7 @@ impl<'a> Batch<'a> {
             siblings: sibling.into_iter().collect(),
             context: revision_context(key, revision),
             quorum: QuorumReport::default(),
+            fields_expire_at: None,
             replica_names: Vec::new(),
         }
     }

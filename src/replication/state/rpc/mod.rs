@@ -18,7 +18,7 @@ use sloop_wire::types::{Instant, NodeId};
 use super::ShardState;
 use super::continuations::{RequestRpc, Requester, RpcPurpose};
 use crate::collections::table::Table;
-use crate::ids::{ClusterVersion, PeerRequestId};
+use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
 use crate::limits::FIRST_ANNOUNCEMENT_DELAY;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, Traffic};
@@ -159,8 +159,7 @@ impl ShardState {
             self.peers.on_request(peer, if is_gateway { due_at + EXTRA_REPLICA_WAIT } else { due_at });
         }
         let time_upper_bound = matches!(purpose, RpcPurpose::Propose(..)).then(|| self.time_upper_bound());
-        let is_second_hop =
-            matches!(purpose, RpcPurpose::Propose(Requester::Peer(_), _)) && self.view.version >= ClusterVersion::THIRD;
+        let is_second_hop = matches!(purpose, RpcPurpose::Propose(Requester::Peer(_), _));
         let sent_at = self.now.instant;
         self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at, due_at, is_prompt, purpose });
         let sender = options.sender.unwrap_or_else(|| SenderState {

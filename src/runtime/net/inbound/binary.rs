@@ -19,7 +19,7 @@ use crate::net::auth::TokenHash;
 #[derive(Debug)]
 pub struct Binary {
     pub(super) token: TokenHash,
-    supports_fields: bool,
+    features: Features,
     delay: RefCell<QueueingDelay>,
     /// `None` unless the client has asked for progress reports.
     uploads: Option<Box<RefCell<UploadTracker>>>,
@@ -42,7 +42,7 @@ impl Binary {
     pub(super) fn new(token: TokenHash, features: Features) -> Binary {
         Binary {
             token,
-            supports_fields: features.contains(Features::FIELDS),
+            features,
             delay: RefCell::default(),
             uploads: features.contains(Features::PROGRESS).then(Box::default),
         }
@@ -95,8 +95,12 @@ impl Connection {
     /// Appends a response to the send buffer, and returns its size in bytes, or 0 if the connection is closed.
     #[inline]
     pub fn respond_to_client(&self, tag: RequestTag, response: &ClientResponse) -> usize {
-        let is_old_client = matches!(&self.protocol, Protocol::Binary(binary) if !binary.supports_fields);
-        let substitute = if is_old_client { response.without_fields() } else { None };
+        let substitute = match &self.protocol {
+            Protocol::Binary(Binary { features, .. }) if !features.contains(Features::CLIENT) => {
+                response.for_older_client(*features)
+            }
+            _ => None,
+        };
         let response = substitute.as_ref().unwrap_or(response);
         let bytes = self.complete_request(tag.id, |out| encode_response(out, tag.id, response));
         self.finish_kept_reservation(tag);

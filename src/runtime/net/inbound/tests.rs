@@ -110,8 +110,13 @@ fn partial_write_resumes_when_writable() {
     let dot = Dot { actor: ActorId(1), counter: 1 };
     let value = Value::new(vec![b'v'; 10 * 1024 * 1024]).unwrap();
     let siblings = vec![Sibling { field: None, dot, value, written_at: WallTime(1), expires_at: None }; 4];
-    let read =
-        ReadResult { siblings, context: bytes::Bytes::new(), quorum: QuorumReport::default(), replica_names: vec![] };
+    let read = ReadResult {
+        siblings,
+        context: bytes::Bytes::new(),
+        quorum: QuorumReport::default(),
+        fields_expire_at: None,
+        replica_names: vec![],
+    };
     let total = connection.respond_to_client(CorrelationId(1).into(), &ClientResponse::Single(Ok(Reply::Read(read))));
     let mut sent = connection.send(START);
     let mut received = 0;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use sloop_replication::ids::ClusterVersion;
 use sloop_replication::io::tenant::Tenant;
 use sloop_resp::{
     Args, Client, Command, CommandId, Database, Error, OK, Parsed, Parser, Pattern, QUEUED, Requests, credentials,
@@ -42,7 +41,6 @@ const MAX_WRONG_PASSWORDS: u8 = 3;
 pub struct Context<'a> {
     pub now: Instant,
     pub cluster_time: WallTime,
-    pub cluster_version: ClusterVersion,
     pub ring: Ring,
     pub metrics: &'a WorkerMetrics,
     /// The resident memory of the node.
@@ -411,7 +409,7 @@ impl Session {
                 self.multi.take().ok_or(Error::DISCARD_WITHOUT_MULTI)?;
                 self.reply(out, OK);
             }
-            Command::Watch(key) => self.watch(cx, out, key)?,
+            Command::Watch(key) => self.watch(out, key)?,
             Command::Unwatch => {
                 self.steps.watched = Watched::Nothing;
                 self.reply(out, OK);
@@ -424,12 +422,7 @@ impl Session {
         Ok(next)
     }
 
-    fn watch(&mut self, cx: Context, out: &mut BytesMut, key: Key) -> Result<(), Error> {
-        if cx.cluster_version < ClusterVersion::THIRD {
-            return Err(Error::unsupported(
-                "WATCH needs cluster version 3, so upgrade all nodes and run `sloop cluster finalize-upgrade`",
-            ));
-        }
+    fn watch(&mut self, out: &mut BytesMut, key: Key) -> Result<(), Error> {
         match &self.steps.watched {
             Watched::Nothing => {
                 self.steps.push_request(Request::Group(Group::new(key, Vec::new(), Some(Watch::Start))), Target::Watch);

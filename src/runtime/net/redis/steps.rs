@@ -439,7 +439,13 @@ mod tests {
     fn found(bytes: usize) -> Outcome {
         let siblings = vec![Sibling { value: Value::new(vec![0; bytes]).unwrap(), ..Sibling::default() }];
         let quorum = QuorumReport::default();
-        Ok(Reply::Read(ReadResult { siblings, context: Bytes::new(), quorum, replica_names: vec![] }))
+        Ok(Reply::Read(ReadResult {
+            siblings,
+            context: Bytes::new(),
+            quorum,
+            fields_expire_at: None,
+            replica_names: vec![],
+        }))
     }
 
     fn replies(steps: &mut Steps) -> String {

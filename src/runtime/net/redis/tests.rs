@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use metrics::{Counter, NoopRecorder};
-use sloop_replication::ids::ClusterVersion;
 use sloop_wire::message::{
     EditResult, Outcome, Precondition, QuorumReport, ReadResult, Reply, Request, ServerError, Sibling, WriteResult,
 };
@@ -34,7 +33,6 @@ fn context(metrics: &WorkerMetrics) -> Context<'_> {
         memory_bytes: 0,
         now: START,
         cluster_time: WallTime(1),
-        cluster_version: ClusterVersion::LATEST,
         ring: ring(),
         metrics,
         is_throttled: false,
@@ -75,17 +73,6 @@ fn large_multi_is_aborted_after_timeout() {
     assert!(
         run(&mut session, &["EXEC"], false).0.starts_with("-EXECABORT Transaction discarded because of: UNSUPPORTED")
     );
-}
-
-#[test]
-fn watch_waits_for_the_cluster_version() {
-    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
-    let cx = Context { cluster_version: ClusterVersion::SECOND, ..context(&metrics) };
-    let (mut session, mut out) = (session(), BytesMut::new());
-    let mut input = redis_commands(&["WATCH app:a", "MULTI", "DEL app:a", "EXEC"]);
-    while let Next::Continue = session.advance(cx, &mut input, &mut out) {}
-    let replies = String::from_utf8(out.to_vec()).unwrap();
-    assert!(replies.contains("finalize-upgrade") && replies.contains("-EXECABORT ") && session.is_idle(), "{replies}");
 }
 
 #[test]
@@ -162,7 +149,8 @@ fn reads_of_one_key_share_a_get() {
     let mut session = session();
     run(&mut session, &["MULTI", "TTL app:a", "MGET app:a app:a", "EXEC"], false);
     let quorum = QuorumReport::default();
-    let absent = ReadResult { siblings: vec![], context: Bytes::new(), quorum, replica_names: vec![] };
+    let absent =
+        ReadResult { siblings: vec![], context: Bytes::new(), quorum, fields_expire_at: None, replica_names: vec![] };
     let (request, replies) = complete(&mut session, Ok(Reply::Read(absent)));
     assert!(matches!(request, Request::Get(_)));
     assert_eq!(replies, "*2\r\n:-2\r\n*2\r\n$-1\r\n$-1\r\n");
@@ -216,7 +204,13 @@ fn exec_that_cannot_be_atomic_runs_nothing() {
 fn rename(commands: &[&str], writes: Vec<Outcome>) -> String {
     let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
     let (siblings, quorum) = (vec![Sibling::default()], QuorumReport::default());
-    let found = Reply::Read(ReadResult { siblings, context: Bytes::new(), quorum, replica_names: vec![] });
+    let found = Reply::Read(ReadResult {
+        siblings,
+        context: Bytes::new(),
+        quorum,
+        fields_expire_at: None,
+        replica_names: vec![],
+    });
     let mut session = session();
     let (mut replies, _) = run(&mut session, commands, false);
     for outcome in std::iter::once(Ok(found)).chain(writes) {

@@ -59,6 +59,7 @@ fn found(siblings: usize) -> ClientResponse {
         siblings: vec![sibling; siblings],
         context,
         quorum: QuorumReport::default(),
+        fields_expire_at: None,
         replica_names: vec![],
     };
     ClientResponse::Single(Ok(Reply::Read(result)))

@@ -134,11 +134,9 @@ fn upgrade_and_downgrade_fail_no_request() {
         loaded.rolling_restart(program);
         assert_eq!(loaded.version(0), old_version);
     }
-    if old_version < ClusterVersion::THIRD {
-        let refusal = loaded.cluster.sloop(0, &["patch", "cart", "--add", "n=1"]).stderr;
+    if old_version < ClusterVersion::FOURTH {
+        let refusal = loaded.cluster.sloop(0, &["patch", "cart", "--add", "n=1", "--ttl", "1h"]).stderr;
         assert!(refusal.contains("sloop cluster finalize-upgrade"), "{refusal}");
-        let reply = loaded.redis(0, "WATCH session");
-        assert!(reply.contains("sloop cluster finalize-upgrade"), "{reply}");
     }
 
     loaded.cluster.admin(0, &["finalize-upgrade", "--yes"]);
@@ -150,7 +148,7 @@ fn upgrade_and_downgrade_fail_no_request() {
         assert_eq!(loaded.redis(index, "ZRANGE scores 0 -1"), "[bob ann]");
         assert_eq!(loaded.redis(index, "HGET session user"), "ann");
         assert_eq!(loaded.redis(index, "WATCH session"), "OK");
-        loaded.cluster.sloop(index, &["patch", "cart", "--set", "apples=2", "--add", "n=1"]).ok();
+        loaded.cluster.sloop(index, &["patch", "cart", "--set", "apples=2", "--add", "n=1", "--ttl", "1h"]).ok();
     }
     let mut cluster = loaded.verify();
     assert_eq!(cluster.sloop(0, &["get", "cart"]).ok(), "apples=2\nn=4\n");
@@ -161,9 +159,7 @@ fn upgrade_and_downgrade_fail_no_request() {
         cluster.sloop(0, &["put", key, "value"]).ok();
         assert_eq!(cluster.sloop(1, &["get", key]).ok().trim_end(), "value");
     }
-    if old_version < ClusterVersion::THIRD {
-        assert!(cluster.sloop(0, &["get", "cart"]).stderr.contains("upgrade the client"));
-    }
+    assert_eq!(cluster.sloop(0, &["get", "cart"]).ok(), "apples=2\nn=4\n");
 
     cluster.stop(0);
     if old_version == ClusterVersion::LATEST {

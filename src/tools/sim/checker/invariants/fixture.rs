@@ -160,5 +160,11 @@ pub(super) fn found(context_key: ContextKey, versions: &[(Dot, &'static str)], r
     let context = Context::from_history(versions.iter().map(|(dot, _)| DotRange::up_to(*dot)).collect())
         .encode(context_key, &key());
     let quorum = QuorumReport { n: 3, required: r, replicas: r, fallbacks: 0, ..QuorumReport::default() };
-    ReadResult { siblings: versions.iter().map(sibling).collect(), context, quorum, replica_names: vec![] }
+    ReadResult {
+        siblings: versions.iter().map(sibling).collect(),
+        context,
+        quorum,
+        fields_expire_at: None,
+        replica_names: vec![],
+    }
 }

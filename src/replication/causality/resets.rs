@@ -1,0 +1,157 @@
+//! Removes counters (docs/internals/replication.md, "Fields").
+//!
+//! Dropping the version of a counter would not remove its count, because each concurrent add has copied the sums. A
+//! write that replaces a counter therefore leaves a [`Marker::RemovedCounter`] in its place, which cancels them.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use sloop_wire::limits::MAX_FIELDS;
+use sloop_wire::message::{Field, VersionLimit};
+use sloop_wire::types::{Dot, Value, WallTime};
+
+use super::counter::Counter;
+use super::{CreatedVersion, Marker, Supersedes, Version, VersionExtras, VersionSet, Write};
+
+impl VersionSet {
+    /// Works like [`VersionSet::create`], but also resets the counters that the write replaces, and forgets those that
+    /// were removed by `forget_until`. The versions get consecutive dots from `first`. Returns that of the write's own
+    /// version, which is the last.
+    ///
+    /// # Errors
+    /// As [`VersionSet::create`].
+    pub fn create_and_reset(
+        &self,
+        first: Dot,
+        write: Write,
+        forget_until: WallTime,
+    ) -> Result<(Dot, CreatedVersion), VersionLimit> {
+        let is_replaced = |version: &&Version| match &write.supersedes {
+            Supersedes::All => true,
+            Supersedes::Nothing | Supersedes::NothingInRestore => false,
+            Supersedes::Seen(context) => context.history().covers(version.dot),
+        };
+        let mut markers = reset_all(self.versions.iter().filter(is_replaced), write.written_at, write.written_at)?;
+        let kept = self.versions.iter().filter(|version| !is_replaced(version));
+        let forgotten = forgettable(kept.chain(&markers), forget_until);
+        markers.retain(|marker| !marker.belongs_to(&forgotten));
+        let dot = Dot { counter: first.counter + markers.len() as u64, ..first };
+        let mut created = self.create(dot, write)?;
+        let logical_time = created.delta().logical_time();
+        for (marker, counter) in markers.iter_mut().zip(first.counter..) {
+            marker.dot = Dot { counter, ..first };
+            marker.logical_time = logical_time;
+        }
+        for set in std::iter::once(&mut created.versions).chain(&mut created.delta) {
+            set.versions.extend(markers.iter().cloned());
+            set.versions.sort_by_key(|version| version.dot);
+        }
+        Ok((dot, created))
+    }
+
+    /// Returns whether the key has a counter, even a removed one.
+    #[inline]
+    pub fn has_counters(&self) -> bool {
+        self.versions.iter().any(|version| version.entries().is_some())
+    }
+
+    /// Returns whether the markers that were written from `expired_at` on leave a count. That takes concurrent removes,
+    /// of which the latest has missed an add.
+    #[inline]
+    pub(super) fn has_unremoved_count(&self, expired_at: WallTime) -> bool {
+        let markers =
+            self.versions.iter().filter(|version| version.is_removed_counter() && version.written_at >= expired_at);
+        markers.clone().nth(1).is_some() && counters(markers).chunk_by(is_same_field).any(is_shown)
+    }
+}
+
+impl Version {
+    /// Returns the entries of a counter, or of a removed one.
+    #[inline]
+    pub(super) fn entries(&self) -> Option<&Value> {
+        let extras = self.extras.as_ref()?;
+        match extras.marker.as_deref() {
+            Some(Marker::RemovedCounter(entries)) => Some(entries),
+            _ if extras.field.as_ref()?.is_counter => self.value.as_ref(),
+            _ => None,
+        }
+    }
+
+    #[inline]
+    fn is_removed_counter(&self) -> bool {
+        matches!(self.marker(), Some(Marker::RemovedCounter(_)))
+    }
+
+    pub(super) fn belongs_to(&self, fields: &BTreeSet<Field>) -> bool {
+        self.field().is_some_and(|field| fields.contains(field))
+    }
+
+    /// Returns whether a late write keeps the version, because its timestamp is among the `later` ones. The adds to a
+    /// counter cannot be told apart, and a busy one would never be removed. It is kept only after a later reset.
+    pub fn is_later(&self, later: &Range<WallTime>) -> bool {
+        !later.is_empty()
+            && later.contains(&self.entries().map_or(self.written_at, |entries| Counter::of([entries]).reset_at()))
+    }
+
+    /// Creates the version of a field, which has yet to get its dot and logical time.
+    pub(super) fn draft(field: Field, value: Option<Value>, marker: Option<Marker>, written_at: WallTime) -> Version {
+        let extras = VersionExtras { field: Some(field), marker: marker.map(Box::new), ..VersionExtras::default() };
+        Version { dot: Dot::NONE, value, written_at, logical_time: 0, extras: Some(Box::new(extras)) }
+    }
+}
+
+/// Returns the versions of counters among `versions`, ordered by counter and then by timestamp.
+pub(super) fn counters<'a>(versions: impl IntoIterator<Item = &'a Version>) -> Vec<&'a Version> {
+    let mut counters = Vec::from_iter(versions.into_iter().filter(|version| version.entries().is_some()));
+    counters.sort_by_key(|version| (version.field(), version.written_at));
+    counters
+}
+
+pub(super) fn is_same_field(left: &&Version, right: &&Version) -> bool {
+    left.field() == right.field()
+}
+
+/// Merges the versions of one counter.
+pub(super) fn merge(versions: &[&Version]) -> Counter {
+    Counter::of(versions.iter().filter_map(|version| version.entries()))
+}
+
+/// Returns whether a get shows the counter with these versions.
+pub(super) fn is_shown(versions: &[&Version]) -> bool {
+    versions.iter().any(|version| !version.is_removed_counter()) || (versions.len() > 1 && merge(versions).count() != 0)
+}
+
+/// Resets each counter among `versions` as of `time`. Returns a [draft](Version::draft) of its marker.
+pub(super) fn reset_all<'a>(
+    versions: impl IntoIterator<Item = &'a Version>,
+    time: WallTime,
+    written_at: WallTime,
+) -> Result<Vec<Version>, VersionLimit> {
+    let mut markers = Vec::new();
+    for versions in counters(versions).chunk_by(is_same_field) {
+        let last = versions[versions.len() - 1];
+        let mut counter = merge(versions);
+        counter.set_count(time, 0);
+        let marker = Marker::RemovedCounter(counter.encode()?);
+        // A marker that is only passed on keeps its age, or a key that is often overwritten would never forget it.
+        let written_at = if is_shown(versions) { written_at } else { last.written_at };
+        markers.extend(last.field().map(|field| Version::draft(field.clone(), None, Some(marker), written_at)));
+    }
+    Ok(markers)
+}
+
+/// Returns the removed counters that a key forgets: those that were removed by `until`, and the oldest ones beyond
+/// [`MAX_FIELDS`].
+pub(super) fn forgettable<'a>(versions: impl Iterator<Item = &'a Version> + Clone, until: WallTime) -> BTreeSet<Field> {
+    let mut markers = versions.clone().filter(|version| version.is_removed_counter()).enumerate();
+    if !markers.any(|(i, marker)| i >= MAX_FIELDS || marker.written_at <= until) {
+        return BTreeSet::new();
+    }
+    let counters = counters(versions);
+    let removed = counters.chunk_by(is_same_field).filter(|versions| !is_shown(versions));
+    let mut removed = Vec::from_iter(removed.filter_map(|versions| versions.last()));
+    removed.sort_by_key(|marker| (marker.written_at, marker.logical_time));
+    let count =
+        removed.partition_point(|marker| marker.written_at <= until).max(removed.len().saturating_sub(MAX_FIELDS));
+    removed[..count].iter().filter_map(|marker| marker.field().cloned()).collect()
+}

@@ -12,7 +12,7 @@ use sloop_wire::message::{
     WriteResult,
 };
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Dot, DotList, Key, OperationId, Value, WallTime};
+use sloop_wire::types::{Dot, DotList, Key, NodeId, OperationId, Value, WallTime};
 
 use super::context::{Progress, RequestContext};
 use super::local_write::{LocalWrite, WriteSpec};
@@ -28,6 +28,7 @@ use crate::io::store::LocalStore;
 use crate::quorum::{FORWARDED_LOCAL_QUORUM, Quorum, Quorums};
 use crate::state::ShardState;
 use crate::state::key_queues::KeyVersions;
+use crate::state::verdict::Verdict;
 
 /// A put, delete or patch whose version has not been created yet.
 #[derive(Debug)]
@@ -150,7 +151,19 @@ impl PendingWrite {
     /// succeed while reads still find the key.
     pub(super) fn may_proceed_with(&self, state: &ShardState, responses: usize) -> bool {
         let r = self.delete_quorum(state.quorums);
-        (!self.spec.strict || responses >= self.needed.into()) && (!self.is_blind_delete() || responses >= r.into())
+        (!self.spec.strict || responses >= self.needed.into())
+            && (!self.is_blind_delete() || responses >= r.into())
+            && !(self.adds() && self.is_cut_off(state, responses))
+    }
+
+    /// Returns whether the write needs another node, but has heard from no replica and can reach no fallback. An add
+    /// that is stored anyway would count twice once its client has resent it elsewhere.
+    fn is_cut_off(&self, state: &ShardState, responses: usize) -> bool {
+        let partition = self.spec.partition;
+        let is_reachable = |node: &NodeId| state.verdict(partition, *node) < Verdict::Unreachable;
+        self.needed > 1
+            && responses <= state.is_readable_replica(partition).into()
+            && !state.view.fallbacks(partition).iter().any(is_reachable)
     }
 
     /// Takes the result of the read, in which `undecodable` replicas have counted as empty.

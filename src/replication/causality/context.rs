@@ -23,7 +23,7 @@ use sloop_wire::message::ContextError;
 use sloop_wire::types::{ActorId, Dot, Key};
 use smallvec::{SmallVec, smallvec};
 
-use super::{CausalHistory, DotRange, OperationHash, ReplacedRetry};
+use super::{CausalHistory, DotRange, OperationHash, ReplacedRetry, VersionSet};
 use crate::limits::MAX_REPLACED_OPERATIONS;
 
 const FORMAT: u8 = 1;
@@ -128,7 +128,7 @@ impl Context {
 
     /// Returns the context for the response to a deduplicated retry. `duplicates` are the dots of the versions that
     /// earlier attempts created, and `logical_time` is the highest logical time among those versions. `duplicates` is
-    /// empty if another write has replaced them.
+    /// empty if another write has replaced them, and the context then needs [`Context::with_replaced_dots`].
     pub fn for_deduplicated_retry(
         self,
         operation: OperationHash,
@@ -142,6 +142,21 @@ impl Context {
         }
         let history = fit_in_token(&history, duplicates).into_owned();
         Context { history, logical_time, visible: smallvec![VisibleOperation { operation, is_retry: true }] }
+    }
+
+    /// Adds the last dot of each actor that `versions` has replaced. This stands in for a replaced write whose own dot
+    /// is no longer known: a read with the context waits for a replica that has seen the write, and a write with it
+    /// replaces nothing more.
+    #[must_use]
+    pub fn with_replaced_dots(mut self, versions: &VersionSet) -> Context {
+        for ranges in versions.history().ranges().chunk_by(|left, right| left.actor == right.actor) {
+            let actor = ranges[0].actor;
+            let counters = ranges.iter().rev().flat_map(|range| (range.after + 1..=range.through).rev());
+            if let Some(dot) = counters.map(|counter| Dot { actor, counter }).find(|dot| !versions.contains(*dot)) {
+                self.history.insert(DotRange::single(dot));
+            }
+        }
+        self
     }
 
     /// Encodes the context as an authenticated token for a client.

@@ -18,11 +18,13 @@ use crate::state::continuations::{ReplyTo, Requester};
 /// The store sees a write only after the current input, so one input may start no more than about this many bytes.
 pub(crate) const MAX_RESUMED_BYTES: usize = 1024 * 1024;
 
-/// A write that has not been started.
+/// A write that is waiting.
 #[derive(Debug)]
 pub(crate) enum Write {
     Client(Box<Request>),
     Peer(SenderState, PeerRequest),
+    /// A patch that the coordinator has started, and still holds.
+    Patch,
 }
 
 impl Write {
@@ -30,7 +32,7 @@ impl Write {
     pub(crate) fn request(&self) -> Option<&Request> {
         match self {
             Write::Client(request) | Write::Peer(_, PeerRequest::Forward(request)) => Some(request),
-            Write::Peer(..) => None,
+            Write::Peer(..) | Write::Patch => None,
         }
     }
 }
@@ -76,8 +78,8 @@ impl WriteStall {
     /// Holds a write for up to half of its remaining time.
     pub(crate) fn push(&mut self, now: Instant, reply_to: ReplyTo, write: Write) {
         let bytes = match &write {
-            // Its port has been charged for it.
-            Write::Client(_) => 0,
+            // Its port or the coordinator has been charged for it.
+            Write::Client(_) | Write::Patch => 0,
             Write::Peer(_, request) => REQUEST_BYTES + peer_request_bytes(request),
         };
         let max_delay = write.request().map_or(MAX_WRITE_STALL, max_start_delay).min(MAX_WRITE_STALL);

@@ -70,6 +70,8 @@ pub(super) struct Coordinator {
     read_repairs: Table<Requester, Box<Read>>,
     /// Requests that the current input has taken out of the table, because they restart or enter their next phase.
     ready: VecDeque<(ReplyTo, ActiveRequest, Progress)>,
+    /// Patches that the shard has yet to put into its write stall.
+    stalled_patches: VecDeque<ReplyTo>,
     shared: Shared,
     /// Number of requests forwarded since startup.
     forwarded_count: u64,
@@ -86,7 +88,7 @@ enum ActiveRequest {
     PendingPage(Box<PendingPage>),
     /// The retry of a blind write that is waiting for [`MIN_RETRY_AGE`](sloop_wire::limits::MIN_RETRY_AGE).
     EarlyRetry(Box<PendingWrite>),
-    /// A write that is waiting for the store to load its key.
+    /// A write that is waiting for the store to load its key, or a patch that is waiting for room in it.
     PendingWrite(Box<PendingWrite>),
     LocalWrite(Box<LocalWrite>),
     Replicate(Box<Replication>),
@@ -196,6 +198,7 @@ impl Coordinator {
             requests: RequestTable::new(seed),
             read_repairs: Table::new(seed),
             ready: VecDeque::new(),
+            stalled_patches: VecDeque::new(),
             shared: Shared::default(),
             forwarded_count: 0,
             operation_id_prefix,
@@ -368,7 +371,7 @@ impl Coordinator {
         }
         // A patch logs all fields of its key, which admission control cannot tell from its size.
         if write.is_patch() && store.is_backlogged() {
-            return state.refuse(reply_to.requester, Refusal::DiskBacklog);
+            return self.stall(state, reply_to, Box::new(write));
         }
         match state.newest(&write.spec.key, store.get(&write.spec.key)) {
             Cached::Hit(mut newest) => self.create_version(state, reply_to, write, &mut newest),
@@ -376,6 +379,37 @@ impl Coordinator {
                 state.enqueue(&write.spec.key, KeyTask::Write(reply_to.requester));
                 self.insert(state, reply_to, ActiveRequest::PendingWrite(Box::new(write)));
             }
+        }
+    }
+
+    fn stall(&mut self, state: &mut ShardState, reply_to: ReplyTo, patch: Box<PendingWrite>) {
+        self.insert(state, reply_to, ActiveRequest::PendingWrite(patch));
+        self.stalled_patches.push_back(reply_to);
+    }
+
+    /// Returns a patch that has to wait for room in the store. The caller must resume or refuse it.
+    #[inline]
+    pub(super) fn next_stalled_patch(&mut self) -> Option<ReplyTo> {
+        self.stalled_patches.pop_front()
+    }
+
+    /// Continues a stalled patch, and returns about how many bytes it has logged.
+    pub(super) fn resume_patch(
+        &mut self,
+        state: &mut ShardState,
+        store: &mut impl LocalStore,
+        requester: Requester,
+    ) -> usize {
+        let Some((reply_to, ActiveRequest::PendingWrite(patch))) = self.remove(state, requester) else { return 0 };
+        let key = patch.spec.key.clone();
+        self.start_write(state, store, reply_to, *patch);
+        if let Some(Cached::Hit(Some(versions))) = state.busy_versions(&key) { versions.bytes() } else { 0 }
+    }
+
+    /// Refuses a stalled patch that cannot wait any longer.
+    pub(super) fn refuse_patch(&mut self, state: &mut ShardState, requester: Requester) {
+        if self.remove(state, requester).is_some() {
+            state.refuse(requester, Refusal::DiskBacklog);
         }
     }
 
@@ -602,7 +636,7 @@ impl Coordinator {
                     && newest.as_deref().is_some_and(VersionSet::is_large)
                     && !state.is_durable(state.lsn_of(&write.spec.key)) =>
             {
-                state.refuse(requester, Refusal::DiskBacklog)
+                self.stall(state, reply_to, write)
             }
             ActiveRequest::PendingWrite(write) => self.create_version(state, reply_to, *write, &mut newest),
             request => unreachable!("{request:?} is not waiting for its key"),

@@ -342,7 +342,13 @@ impl Shard {
     #[inline]
     fn continue_waiting_request(&mut self, store: &mut impl LocalStore, budget: &mut usize) -> bool {
         let now = self.state.now.instant;
-        if self.write_stall.is_active()
+        if let Some(reply_to) = self.coordinator.next_stalled_patch() {
+            if self.write_stall.on_store_full(now) {
+                self.write_stall.push(now, reply_to, Write::Patch);
+            } else {
+                self.reject_stalled(reply_to.requester, &Write::Patch);
+            }
+        } else if self.write_stall.is_active()
             && *budget > 0
             && !store.is_backlogged()
             && let Some((reply_to, write, may_start)) = self.write_stall.pop(now, budget)
@@ -351,6 +357,10 @@ impl Shard {
                 write if !may_start => self.reject_stalled(reply_to.requester, &write),
                 Write::Client(request) => self.on_request(reply_to, *request, store),
                 Write::Peer(sender, request) => self.on_peer_request(reply_to, sender, request, store),
+                Write::Patch => {
+                    let bytes = self.coordinator.resume_patch(&mut self.state, store, reply_to.requester);
+                    *budget = budget.saturating_sub(bytes);
+                }
             }
         } else if let Some((id, request, arrival)) = self.admission.next_admitted(now) {
             self.on_request(ReplyTo { requester: Requester::Client(id), arrival }, *request, store);
@@ -367,6 +377,7 @@ impl Shard {
         match write {
             Write::Client(_) => self.state.refuse(requester, Refusal::DiskBacklog),
             Write::Peer(_, request) => self.refuse_peer(requester, request, Refusal::DiskBacklog),
+            Write::Patch => self.coordinator.refuse_patch(&mut self.state, requester),
         }
     }
 

@@ -1,5 +1,7 @@
 //! Admission control, with a disk that makes a fixed number of records durable per tick.
 
+use sloop_wire::message::{FieldChange, Patch};
+
 use super::*;
 use crate::admission::{MIN_WINDOW, TARGET_LATENCY};
 
@@ -106,4 +108,27 @@ fn write_waits_for_a_full_store_but_not_for_a_hung_one() {
     harness.advance(DEFAULT_TIMEOUT / 2);
     assert_eq!(harness.outcome(rejected), Err(ServerError::overloaded(Refusal::DiskBacklog)));
     assert_eq!(harness.call(put("c", "v")), Err(ServerError::overloaded(Refusal::DiskBacklog)));
+}
+
+#[test]
+fn patches_of_a_large_key_wait_for_the_store_as_puts_do() {
+    let mut harness = Harness::new();
+    let patch = |name: &str, bytes| {
+        let change = FieldChange::Set(Value::new(vec![0; bytes]).unwrap());
+        Request::Patch(Patch::new(Key::new("k").unwrap(), vec![(name.into(), change)]))
+    };
+    harness.write(patch("large", 600_000));
+    harness.stalled_loads = Some(Vec::new());
+    let waiting = ["a", "b", "c", "d", "e"].map(|name| harness.request(patch(name, 1)));
+    harness.is_store_full = true;
+    harness.finish_loads();
+    assert_eq!(harness.wal.len(), 1);
+
+    harness.is_store_full = false;
+    harness.feed(Input::Timers);
+    assert!(harness.wal.len() < waiting.len(), "the store must get a chance to push back");
+    for _ in waiting {
+        harness.sync();
+    }
+    assert!(waiting.into_iter().all(|id| harness.outcome(id).is_ok()));
 }

@@ -16,7 +16,7 @@ use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::{
     ConnectionKind, Features, Handshake, MAX_HANDSHAKE_REPLY_BYTES, SUPPORTED_VERSIONS, Welcome, decode_handshake_reply,
 };
-use sloop_wire::message::{ClientRequest, ClientResponse, Put, Request, ServerError, WriteMode};
+use sloop_wire::message::{ClientRequest, ClientResponse, PatchTtl, Put, Request, ServerError, WriteMode};
 use sloop_wire::timeouts::{BYPASS_DELAY, MAX_SILENCE, PING_INTERVAL};
 use sloop_wire::transfer::{is_progress, partial_frame};
 use sloop_wire::types::{ClusterId, CoreId, Instant as Micros, Key, NodeId};
@@ -148,6 +148,28 @@ impl PendingRequest {
 /// Returns whether a request writes a linearizable key. The client never puts such a request into a batch.
 pub(super) fn needs_proposer(request: &ClientRequest) -> bool {
     request.is_write() && request.keys().any(Key::is_linearizable)
+}
+
+/// Adapts the patches of a request to a node of sloop 0.3, where a TTL always applies to single fields.
+pub(super) fn adapt_to_field_ttl(request: &mut ClientRequest) -> Result<()> {
+    for request in requests_mut(request) {
+        match request {
+            Request::Patch(patch) if patch.needs_key_ttl() => {
+                return Err(ServerError::NotFinalized { needed: 4, active: 3 }.into());
+            }
+            Request::Patch(patch) => patch.ttl = PatchTtl::Key,
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn requests_mut(request: &mut ClientRequest) -> &mut [Request] {
+    match request {
+        ClientRequest::Single(request) => std::slice::from_mut(request),
+        ClientRequest::Batch(requests) => requests,
+        ClientRequest::Ping | ClientRequest::Info | ClientRequest::Ring { .. } => &mut [],
+    }
 }
 
 /// Connects to the first node that accepts the handshake, trying the seed nodes from index `start` and then `others`.
@@ -399,9 +421,14 @@ impl Connection {
     }
 
     fn write_request(&mut self, queued: QueuedRequest) {
-        let QueuedRequest { request, timeout, responder } = queued;
+        let QueuedRequest { mut request, timeout, responder } = queued;
         if responder.is_closed() {
             return;
+        }
+        if !self.welcome.features.contains(Features::KEY_TTL)
+            && let Err(error) = adapt_to_field_ttl(&mut request)
+        {
+            return drop(responder.send(Err(error)));
         }
         let now = self.now();
         if self.pending.is_empty() {

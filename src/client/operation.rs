@@ -356,7 +356,7 @@ impl Operation<WriteResult> {
 
 impl<T: Written> Operation<T> {
     /// Sets the value's time to live, from 1 ms to 100 years. By default a value never expires: a write does not
-    /// inherit the expiry of the value that it replaces.
+    /// inherit the expiry of the value that it replaces. That of a [patch](Client::patch) belongs to the key.
     pub fn ttl(self, ttl: Duration) -> Operation<T> {
         let ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         self.with_options(|options| options.expiry = Some(Expiry::After(ms)))

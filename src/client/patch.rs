@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use sloop_wire::message::{self, FieldChange, Request, WriteResult};
+use sloop_wire::message::{self, FieldChange, PatchTtl, Request, WriteResult};
 use sloop_wire::types::{LengthError, Value};
 
 use super::client::Client;
@@ -15,6 +16,7 @@ use super::operation::{Entry, Operation, parse_write};
 #[must_use = "pass the patch to `Client::patch`"]
 pub struct Patch {
     changes: Vec<Result<(Arc<str>, FieldChange), LengthError>>,
+    ttl: PatchTtl,
 }
 
 impl Patch {
@@ -39,6 +41,11 @@ impl Patch {
         self.with(name.as_ref(), Ok(FieldChange::Add(amount)))
     }
 
+    /// Clears the key's time to live, so that its fields and counters no longer expire.
+    pub fn clear_ttl(self) -> Patch {
+        Patch { ttl: PatchTtl::Clear, ..self }
+    }
+
     fn with(mut self, name: &str, change: Result<FieldChange, LengthError>) -> Patch {
         self.changes.push(change.map(|change| (name.into(), change)));
         self
@@ -47,7 +54,9 @@ impl Patch {
 
 impl Client {
     /// Changes some fields of an ordinary key atomically, and leaves the others alone. It needs no read and no context.
-    /// [`Operation::ttl`] applies to each field that the patch sets.
+    ///
+    /// [`Operation::ttl`] sets the time to live of the key, whose fields and counters all expire together. An empty
+    /// patch with a TTL only renews the key, and a patch without one leaves the expiry alone.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -67,8 +76,10 @@ impl Client {
     /// It fails with [`ServerError::VersionLimit`](crate::ServerError::VersionLimit) if the key would grow beyond 1,000
     /// fields or 1 MiB.
     pub fn patch(&self, key: impl AsRef<[u8]>, patch: Patch) -> Operation<WriteResult> {
-        let request =
-            |key| Ok(Request::Patch(message::Patch::new(key, patch.changes.into_iter().collect::<Result<_, _>>()?)));
+        let request = |key| {
+            let changes = patch.changes.into_iter().collect::<Result<_, _>>()?;
+            Ok(Request::Patch(message::Patch { ttl: patch.ttl, ..message::Patch::new(key, changes) }))
+        };
         Operation::new(self, key, request, parse_write)
     }
 
@@ -89,5 +100,11 @@ impl Entry {
     /// Returns the count of each counter field.
     pub fn counters(&self) -> BTreeMap<&str, i64> {
         self.siblings().iter().filter_map(|sibling| Some((&*sibling.field.as_ref()?.name, sibling.count()?))).collect()
+    }
+
+    /// Returns when the fields and counters expire, or `None` if no patch has given the key a time to live. It outlasts
+    /// the removal of the last field. The value of a put has its own expiry.
+    pub fn fields_expire_at(&self) -> Option<SystemTime> {
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.result.fields_expire_at?.0))
     }
 }

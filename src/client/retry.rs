@@ -15,7 +15,7 @@ use tracing::{Instrument, debug, debug_span, trace};
 
 use super::client::Client;
 use super::clock::{TransferTimer, timeout_excluding};
-use super::connection::{QueuedRequest, needs_proposer};
+use super::connection::{QueuedRequest, needs_proposer, requests_mut};
 use super::error::{Error, Result, is_quorum_error};
 use super::hedge::HedgePlan;
 use super::routing::{ConnectionHandle, PoolCommand, RoutingTable};
@@ -509,12 +509,7 @@ fn prepare_attempt(
     send_time: Option<SendTime>,
 ) -> ClientRequest {
     let timeout_ms = u32::try_from(remaining.as_millis() * 9 / 10).expect("the timeout is at most MAX_TIMEOUT");
-    let requests = match &mut request {
-        ClientRequest::Single(request) => std::slice::from_mut(request),
-        ClientRequest::Batch(requests) => requests.as_mut_slice(),
-        ClientRequest::Ping | ClientRequest::Info | ClientRequest::Ring { .. } => &mut [],
-    };
-    for request in requests {
+    for request in requests_mut(&mut request) {
         let is_write = request.is_write();
         let age_ms = if is_ordinary_write(request) { age_ms } else { 0 };
         if let Some(options) = request.options_mut() {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 use std::{fmt, io};
 
 use sloop_replication::causality::ContextKey;
@@ -46,8 +46,8 @@ pub(super) struct Backend {
     store: InMemoryShard,
     cluster: ClusterId,
     started: tokio::time::Instant,
-    /// The wall clock time of `started`, since 1970.
-    started_wall: Duration,
+    /// The wall clock time of `started`, in milliseconds since 1970.
+    started_wall_ms: i64,
     /// `None` for a standalone node.
     pub layout: Option<Arc<Layout>>,
     pub members: Vec<Member>,
@@ -63,17 +63,21 @@ impl Backend {
     pub(super) fn shared() -> io::Result<SharedBackend> {
         let actor = getrandom::u64().map_err(io::Error::other)?;
         let cluster = ClusterId(u128::from(actor).rotate_left(64) | 1);
+        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let started_wall_ms = i64::try_from(since_epoch.as_millis()).map_err(io::Error::other)?;
         let shard_config = {
             let actor = ActorId::new(NodeId::from_name(NAME), actor);
             let view = View::standalone(NAME, ShardMap { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
-            let view = View { version: ClusterVersion::LATEST, ..view };
+            // A patch removes what has expired only if the cluster time is known.
+            let clock = ClusterClock { offset_ms: Some(started_wall_ms), ..view.clock };
+            let view = View { version: ClusterVersion::LATEST, clock, ..view };
             ShardConfig::new(ContextKey::new(cluster.0), CoreId(0), actor, view)
         };
         Ok(Arc::new(Mutex::new(Backend {
             store: InMemoryShard::new(shard_config),
             cluster,
             started: tokio::time::Instant::now(),
-            started_wall: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(),
+            started_wall_ms,
             layout: None,
             members: Vec::new(),
             received: Vec::new(),
@@ -157,9 +161,8 @@ impl Backend {
     }
 
     fn now(&self) -> Now {
-        let elapsed = self.started.elapsed();
-        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        Now { instant: Instant(micros(elapsed)), wall: WallTime(micros(self.started_wall + elapsed) / 1_000) }
+        let instant = Instant(0) + self.started.elapsed();
+        Now { instant, wall: WallTime(instant.0 / 1_000).offset_by(self.started_wall_ms) }
     }
 
     fn info(&self) -> NodeInfo {

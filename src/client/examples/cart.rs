@@ -2,15 +2,20 @@
 //!
 //! Start a cluster with `sloop dev`, then run `cargo run --example cart`.
 
+use std::time::Duration;
+
 use sloop_client::{Client, Patch, Result};
+
+/// Every change renews the whole cart for this long.
+const TTL: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let client = Client::connect("127.0.0.1:7600").await?;
-    client.patch("cart:17", Patch::new().set("plums", "6")).await?;
+    client.patch("cart:17", Patch::new().set("plums", "6")).ttl(TTL).await?;
 
-    let phone = client.patch("cart:17", Patch::new().set("apples", "2").remove("plums"));
-    let laptop = client.patch("cart:17", Patch::new().set("pears", "1"));
+    let phone = client.patch("cart:17", Patch::new().set("apples", "2").remove("plums")).ttl(TTL);
+    let laptop = client.patch("cart:17", Patch::new().set("pears", "1")).ttl(TTL);
     tokio::try_join!(phone, laptop)?;
 
     let cart = client.get("cart:17").await?;

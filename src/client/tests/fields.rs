@@ -1,6 +1,9 @@
 //! Tests of patches.
 
+use sloop_wire::message::{self, ClientRequest, Expiry, FieldChange, PatchTtl, Request};
+
 use super::*;
+use crate::connection::adapt_to_field_ttl;
 use crate::{Patch, VersionLimit};
 
 #[tokio::test]
@@ -22,7 +25,8 @@ async fn patch_changes_only_what_it_names() {
     assert_eq!(client.get("k").await.unwrap().fields(), [("c", &"3".into())].into());
     client.patch("k", Patch::new().remove("c")).await.unwrap();
     assert!(client.get("k").await.unwrap().is_absent());
-    assert_eq!(client.local_versions("k").await.unwrap().versions.len(), 1);
+    let versions = client.local_versions("k").await.unwrap().versions;
+    assert_eq!(versions.len(), 3, "the receipt of the patch, and two removed counters");
 }
 
 #[tokio::test]
@@ -42,4 +46,55 @@ async fn full_key_accepts_only_patches_that_do_not_grow_it() {
     assert_eq!(client.get("k").await.unwrap().siblings(), before.siblings());
     client.patch("k", Patch::new().remove("0").add("new", 1)).await.unwrap();
     client.put("k", "plain").context(WriteMode::Sibling).await.unwrap();
+}
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+#[tokio::test]
+async fn fields_and_counters_expire_with_their_key() {
+    let (_node, client) = start_node().await;
+    client.patch("k", Patch::new().set("a", "1").add("n", 5)).ttl(2 * HOUR).await.unwrap();
+    tokio::time::advance(HOUR).await;
+    client.patch("k", Patch::new()).ttl(3 * HOUR).await.unwrap();
+    let renewed = client.get("k").await.unwrap().fields_expire_at().unwrap();
+    tokio::time::advance(2 * HOUR).await;
+    client.patch("k", Patch::new().set("b", "2")).await.unwrap();
+    let entry = client.get("k").await.unwrap();
+    assert_eq!(
+        (entry.siblings().len(), entry.fields_expire_at(), entry.expires_at()),
+        (3, Some(renewed), Some(renewed))
+    );
+
+    tokio::time::advance(HOUR).await;
+    assert!(client.get("k").await.unwrap().is_absent());
+    client.patch("k", Patch::new().add("n", 1)).await.unwrap();
+    let entry = client.get("k").await.unwrap();
+    assert_eq!((entry.counters()["n"], entry.fields_expire_at()), (1, None));
+}
+
+#[tokio::test]
+async fn ttl_outlasts_the_last_field_until_it_is_cleared() {
+    let (_node, client) = start_node().await;
+    client.patch("k", Patch::new().add("n", 1)).ttl(HOUR).await.unwrap();
+    client.patch("k", Patch::new().remove("n")).await.unwrap();
+    let entry = client.get("k").await.unwrap();
+    assert!(entry.is_absent() && entry.fields_expire_at().is_some());
+    client.patch("k", Patch::new().clear_ttl()).ttl(HOUR).await.unwrap_err();
+    client.patch("k", Patch::new().clear_ttl()).await.unwrap();
+    assert_eq!(client.get("k").await.unwrap().fields_expire_at(), None);
+}
+
+#[test]
+fn older_node_gets_only_patches_that_it_can_decode() {
+    let patch = |ttl, expiry| {
+        let set = ("a".into(), FieldChange::Set(Value::default()));
+        let mut patch = message::Patch { ttl, ..message::Patch::new(Key::new("k").unwrap(), vec![set]) };
+        patch.options.expiry = expiry;
+        ClientRequest::Single(Request::Patch(patch))
+    };
+    let mut per_field = patch(PatchTtl::PerField, Some(Expiry::After(1)));
+    adapt_to_field_ttl(&mut per_field).unwrap();
+    assert_eq!(per_field, patch(PatchTtl::Key, Some(Expiry::After(1))));
+    let cleared = adapt_to_field_ttl(&mut patch(PatchTtl::Clear, None));
+    assert!(matches!(cleared, Err(Error::Server(ServerError::NotFinalized { .. }))));
 }

@@ -160,7 +160,7 @@ impl Client {
         match outcome {
             Err(ServerError::Overloaded { .. } | ServerError::ShuttingDown | ServerError::TooLate { .. }) => {}
             Err(ServerError::ReplyTooLarge { .. }) if !request.is_write() => {}
-            outcome => return Ok(outcome?),
+            outcome => return outcome.map_err(|error| attempts.write_error(error.into())),
         }
         into_reply(self.execute_after(&ClientRequest::Single(request), &mut attempts.clone()).await)
     }
@@ -193,6 +193,7 @@ fn split_into_batches(requests: Vec<Request>) -> Vec<Vec<Request>> {
 #[cfg(test)]
 mod tests {
     use bytes::BytesMut;
+    use sloop_testkit::{Fault, TestNode};
     use sloop_wire::CorrelationId;
     use sloop_wire::message::{Put, RequestOptions, SendTime, WriteMode};
     use sloop_wire::request::encode_request;
@@ -213,6 +214,25 @@ mod tests {
         };
         let batches = split_into_batches(["a", "b", "a", "b", "c"].map(put).into());
         assert_eq!(Vec::from_iter(batches.iter().map(Vec::len)), [2, 3]);
+    }
+
+    #[tokio::test]
+    async fn failed_key_reports_earlier_attempt_of_its_batch() {
+        sloop_testkit::ignore_stalls();
+        let node = TestNode::start().await.unwrap();
+        let client = Client::connect(node.addr()).await.unwrap();
+        let put = client.with_operation_id(client.put("k", "v").request.unwrap().1);
+        let mut attempts = Attempts::default();
+        node.inject(Fault::DropResponse).await;
+        client.request_batch(vec![put.clone()], &mut attempts).await.unwrap();
+
+        node.inject(Fault::Reject(ServerError::DiskFull)).await;
+        for error in [ServerError::ShuttingDown, ServerError::DiskFull] {
+            let result = client.retry_individually(put.clone(), Err(error.clone()), &attempts).await;
+            assert!(result.unwrap_err().may_have_written(), "{error}");
+        }
+        let first_attempt = client.retry_individually(put, Err(ServerError::DiskFull), &Attempts::default()).await;
+        assert!(!first_attempt.unwrap_err().may_have_written());
     }
 
     #[test]

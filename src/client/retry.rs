@@ -42,9 +42,19 @@ pub(super) struct Attempts {
     first_sent_at: OnceLock<Instant>,
     /// Whether an earlier attempt may have been applied.
     is_retry: bool,
+    /// The error of the last attempt of a write that may have been applied.
+    ambiguous_error: Option<Error>,
 }
 
 impl Attempts {
+    /// Returns the error to report for a write. A rejection must not hide that an earlier attempt may have applied.
+    pub(super) fn write_error(&self, error: Error) -> Error {
+        match &self.ambiguous_error {
+            Some(earlier) if !error.may_have_written() => earlier.clone(),
+            _ => error,
+        }
+    }
+
     /// Returns the age of an attempt that is about to be sent, which is 0 for the first one.
     fn next_age_ms(&self) -> u32 {
         let now = Instant::now();
@@ -151,8 +161,6 @@ impl Client {
         let limit = deadline + MAX_TRANSFER_TIME;
         let mut state = RetryState { timeout, deadline, limit, attempts, has_send_time: true, tried_nodes: Vec::new() };
         let mut backoff = MIN_RETRY_DELAY;
-        // The error of an earlier attempt that may have been applied.
-        let mut ambiguous_error = None;
         loop {
             let error = match self.attempt(request, &mut state).await {
                 Ok(ClientResponse::Single(Err(error))) => Error::Server(error),
@@ -189,10 +197,7 @@ impl Client {
                     delay = None;
                 }
             }
-            let error = match ambiguous_error.take() {
-                Some(earlier) if !error.may_have_written() => earlier,
-                _ => error,
-            };
+            let error = state.attempts.write_error(error);
             let Some(delay) = delay else {
                 return Err(error);
             };
@@ -204,7 +209,7 @@ impl Client {
             }
             state.attempts.is_retry |= error.may_have_written();
             if request.is_write() && error.may_have_written() {
-                ambiguous_error = Some(error);
+                state.attempts.ambiguous_error = Some(error);
             }
             debug!(delay = ?retry_at - Instant::now(), "retrying");
             sleep_until(retry_at).await;

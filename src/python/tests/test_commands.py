@@ -268,10 +268,29 @@ def test_patch_changes_only_what_it_names(client, key):
     client.patch(key, set={"a": "1", "b": b"\xff"}, add={"n": 2}, ttl=3600)
     *_, entry = client.pipeline().patch(key, remove=["a"], add={"n": -5}).get(key).execute()
     assert (entry.fields, entry.counters, entry.value) == ({b"b": b"\xff"}, {b"n": -3}, None)
-    assert {version.field for version in client.siblings(key).versions} == {b"b", b"n", None}
+    assert {version.field for version in client.siblings(key).versions} == {b"", b"b", b"n", None}
     for mistake in [{}, {"remove": "a"}, {"set": {"a": 1}}, {"add": {"a": 1.5}}, {"add": {"b": 1}, "remove": ["b"]}]:
         with pytest.raises(sloop.Error) as error:
             client.patch(key, **mistake)
         assert error.value.nothing_written
     client.patch(key, remove=[*entry.fields, *entry.counters])
     assert not client.get(key)
+
+
+def test_ttl_of_a_patch_belongs_to_the_key(client, key):
+    first = client.patch(key, set={"a": "1"}, add={"n": 2}, ttl=3600).expires_at
+    renewed, _, entry = client.pipeline().patch(key, ttl=7200).patch(key, set={"b": "2"}).get(key).execute()
+    assert first < renewed.expires_at == entry.fields_expire_at == entry.expires_at
+    client.patch(key, ttl=math.inf)
+    assert client.get(key).fields_expire_at is None
+    client.patch(key, ttl=0.001)
+    wait_until(lambda: not client.get(key))
+
+
+def test_older_node_cannot_clear_a_ttl(client, key, monkeypatch):
+    monkeypatch.setattr("sloop._pool.KEY_TTL", 0)
+    with pytest.raises(ServerError, match="too old") as raised:
+        client.patch(key, ttl=math.inf)
+    assert raised.value.nothing_written
+    cleared, added = client.pipeline().patch(key, ttl=math.inf).patch(key, add={"n": 1}).execute(raise_on_error=False)
+    assert cleared.code == 37 and isinstance(added, sloop.WriteResult)

@@ -131,14 +131,16 @@ def patch(
 ) -> Request[WriteResult]:
     """Changes some fields of an ordinary key atomically, and leaves the others alone. `get` returns them all.
 
-    A name has 1 to 255 bytes of UTF-8, and may occur only once. A key holds up to 1,000 fields and 1 MiB. `ttl` and
-    `expires_at` apply to each field that is set. The other arguments are those of `put`.
+    A name has 1 to 255 bytes of UTF-8, and may occur only once. A key holds up to 1,000 fields and 1 MiB. The other
+    arguments are those of `put`.
 
     Args:
         set: The new values of fields.
         remove: The fields and counters to remove. A concurrent set or add wins.
         add: The amounts to add to counters, which are 64-bit integers. An acknowledged add counts exactly once, unless
             the result is `incomplete`.
+        ttl: The time to live of the key, whose fields and counters all expire together, or `math.inf` to clear it. On
+            its own, it renews the key. A patch without `ttl` or `expires_at` leaves the expiry alone.
     """
     for name, argument in ("set", set), ("add", add):
         if argument is not None and not isinstance(argument, Mapping):
@@ -154,12 +156,14 @@ def patch(
     for field, amount in add.items() if add else ():
         data = struct.pack("<q", to_int(f"the amount for {field!r}", amount, -(2**63), 2**63 - 1))
         changes.append(_field_name(field) + wire.ADD_TO_FIELD + data)
-    if not 1 <= len(changes) <= MAX_FIELDS:
-        raise ArgumentError(f"a patch must set, remove or add to 1 to {MAX_FIELDS:,} fields, not {len(changes):,}")
+    if not changes and ttl is None and expires_at is None:
+        raise ArgumentError("the patch is empty: pass set, remove, add or ttl")
+    if len(changes) > MAX_FIELDS:
+        raise ArgumentError(f"a patch can change at most {MAX_FIELDS:,} fields, not {len(changes):,}")
     if size > MAX_FIELDS_BYTES:
         raise ArgumentError(f"the fields have {size:,} bytes, but the limit is {MAX_FIELDS_BYTES:,}")
     request: Request[WriteResult] = _for_write(wire.PATCH, key, quorum, strict, operation, retry, timeout)
-    request.mode = b"\0"
+    request.mode = wire.CLEAR_TTL if ttl == math.inf else b"\0"
     request.tail = wire.U32.pack(len(changes)) + b"".join(changes)
     _set_expiry(request, ttl, expires_at)
     return request

@@ -211,6 +211,11 @@ class Core:
             try:
                 for call in calls:
                     call.connection = await pool.checkout(call.request, call.tried, deadline, held)
+                    clears_ttl = call.request.kind == wire.PATCH and call.request.mode == wire.CLEAR_TTL
+                    if clears_ttl and not call.connection.session.welcome.features & wire.KEY_TTL:
+                        message = "the node is too old to clear the TTL of a key: upgrade all nodes, and finalize that"
+                        call.response = ServerError(wire.NOT_FINALIZED, 4, 3, message)
+                        continue
                     groups.setdefault(call.connection, []).append(call)
                     # An operation keeps its ID once an attempt may have applied. Until then, it gets a current one.
                     if call.writer is not None and not call.may_have_written:

@@ -32,6 +32,8 @@ ANY_CORE = 0xFFFF
 PROGRESS_REPORTS = 2
 # The feature with which a node sends the fields of a key.
 FIELDS = 4
+# The feature with which a node sends the expiry of a key's fields, and lets a patch clear it.
+KEY_TTL = 8
 
 # Kinds of requests.
 GET, PUT, DELETE, SIBLINGS, KEYS, PING, INFO, RING, EDIT = 0x01, 0x02, 0x03, 0x04, 0x05, 0x07, 0x08, 0x0A, 0x0B
@@ -55,9 +57,11 @@ MAX_DEADLINE = 60.0
 BLIND, SIBLING, CONTEXT, IF_UNCHANGED, IF_ABSENT, IF_REVISION, WAIT_UNTIL_ABSENT = (bytes([tag]) for tag in range(7))
 TOUCH, ADD = b"\0", b"\1"
 SET_FIELD, REMOVE_FIELD, ADD_TO_FIELD = b"\0", b"\1", b"\2"
+# The flag of a patch that clears the TTL.
+CLEAR_TTL = b"\2"
 
 # Flags in responses.
-_HEDGED, _DEGRADED, _BEHIND_CONTEXT, _SATURATED, _HAS_NAMES, _HAS_FIELDS = 1, 2, 4, 8, 16, 32
+_HEDGED, _DEGRADED, _BEHIND_CONTEXT, _SATURATED, _HAS_NAMES, _HAS_FIELDS, _HAS_KEY_TTL = 1, 2, 4, 8, 16, 32, 64
 _HAS_VALUE, _HAS_FIELD = 1, 2
 _COUNTER = 2
 _APPLIED, _DEDUPLICATED = 1, 2
@@ -69,6 +73,7 @@ ALREADY_EXPIRED = 6
 PRECONDITION_FAILED = 32
 EDIT_REJECTED = 33
 OPERATION_AHEAD = 35
+NOT_FINALIZED = 37
 UNAUTHORIZED = 40
 PERMISSION_DENIED = 42
 TOO_MANY_CONNECTIONS = 103
@@ -253,7 +258,8 @@ class Reader:
         context = self.take(length)
         siblings = self.list_of(self.named_sibling if report[4] & _HAS_FIELDS else self.sibling)
         names = self.list_of(self.text16) if report[4] & _HAS_NAMES else []
-        return Entry(siblings, context, _quorum_report(report, False), names)
+        fields_expire_at = self.u64() / 1000 if report[4] & _HAS_KEY_TTL else None
+        return Entry(siblings, context, _quorum_report(report, False), names, fields_expire_at)
 
     def sibling(self) -> Sibling:
         actor, counter, written_ms, expires_ms, length = self.unpack(_SIBLING)

@@ -109,6 +109,8 @@ class Entry:
     quorum_report: QuorumReport = field(repr=False)
     replica_names: list[str] = field(repr=False)
     """The replicas that responded, if the read asked for `replica_names`."""
+    fields_expire_at: float | None = None
+    """When the fields and counters expire, if a patch has given the key a TTL, which outlasts the last field."""
 
     def __bool__(self) -> bool:
         return bool(self.siblings)
@@ -217,7 +219,7 @@ class VersionInfo:
     value: bytes | None
     """None for a tombstone."""
     field: bytes | None = None
-    """The name of the field, or None for the value of a put."""
+    """The name of the field, or None for the value of a put. It is empty for the tombstone with the key's TTL."""
     is_counter: bool = False
     """Whether the field is a counter, whose value is its count in decimal."""
 

@@ -59,8 +59,8 @@ pub enum Error {
         /// The number of siblings.
         count: usize,
     },
-    /// A sibling of the key cannot be decoded as the requested [`Mergeable`](super::Mergeable) type. Nothing was
-    /// written.
+    /// A sibling of the key cannot be decoded as the requested [`Mergeable`](super::Mergeable) type, or an update
+    /// would replace the key's fields. Nothing was written.
     #[error("a value of key {key} cannot be decoded: {reason}")]
     Undecodable {
         /// The key.

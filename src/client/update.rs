@@ -23,7 +23,7 @@ pub enum Change {
     Put(Bytes),
     /// Replace all siblings with this value and a new time to live. `None` means that it never expires.
     PutWithTtl(Bytes, Option<Duration>),
-    /// Delete all siblings.
+    /// Delete all siblings, including fields.
     Delete,
     /// Write nothing.
     Keep,
@@ -87,10 +87,7 @@ impl Entry {
     /// # Errors
     /// [`Error::Undecodable`] if a sibling cannot be decoded as `T`, or if the key has fields.
     pub fn merged<T: Mergeable>(&self) -> Result<Option<T>> {
-        if self.result.has_fields() {
-            let reason = "it has fields, which a merged value would replace: use a patch".to_owned();
-            return Err(Error::Undecodable { key: self.key().clone(), reason });
-        }
+        self.check_no_fields()?;
         let values = self.siblings().iter().map(|sibling| T::from_bytes(sibling.value.as_bytes()));
         let merged = values.reduce(|merged, value| {
             let mut merged = merged?;
@@ -98,6 +95,14 @@ impl Entry {
             Ok(merged)
         });
         merged.transpose().map_err(|error| Error::Undecodable { key: self.key().clone(), reason: error.to_string() })
+    }
+
+    fn check_no_fields(&self) -> Result<()> {
+        if self.result.has_fields() {
+            let reason = "it has fields, which a new value would replace: use a patch".to_owned();
+            return Err(Error::Undecodable { key: self.key().clone(), reason });
+        }
+        Ok(())
     }
 }
 
@@ -131,7 +136,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Fails if the read or the write fails; see [`Operation`].
+    /// Fails if the read or the write fails; see [`Operation`]. [`Error::Undecodable`] if `change` returns a value for
+    /// a key that has fields, which it would replace.
     pub async fn update(
         &self,
         key: impl AsRef<[u8]>,
@@ -192,7 +198,11 @@ impl Operation<Entry> {
         loop {
             let entry = self.clone().await?;
             let put = |value| self.client.put(&key, value);
-            let write = match (change(&entry)?, entry.expires_at()) {
+            let action = change(&entry)?;
+            if let Change::Put(_) | Change::PutWithTtl(..) = action {
+                entry.check_no_fields()?;
+            }
+            let write = match (action, entry.expires_at()) {
                 (Change::Put(value), Some(expires_at)) => put(value).expires_at(expires_at),
                 (Change::PutWithTtl(value, Some(ttl)), _) => put(value).ttl(ttl),
                 (Change::Put(value) | Change::PutWithTtl(value, None), _) => put(value),

@@ -141,3 +141,17 @@ async fn update_of_expired_value_writes_nothing() {
     node.inject(Fault::Reject(ServerError::AlreadyExpired { expires_at, now: expires_at })).await;
     assert_eq!(client.update("a", |_| Change::Put("2".into())).await, Ok(None));
 }
+
+#[tokio::test]
+async fn update_does_not_replace_fields() {
+    let (_node, client) = start_node().await;
+    client.put("k", "v1").await.unwrap();
+    client.patch("k", Patch::new().add("logins", 41)).await.unwrap();
+    for change in [Change::Put("v2".into()), Change::PutWithTtl("v2".into(), None)] {
+        assert!(matches!(client.update("k", |_| change.clone()).await, Err(Error::Undecodable { .. })));
+    }
+    assert_eq!(client.update("k", |_| Change::Keep).await, Ok(None));
+    assert_eq!(client.get("k").await.unwrap().counters()["logins"], 41);
+    client.update("k", |_| Change::Delete).await.unwrap();
+    assert!(client.get("k").await.unwrap().is_absent());
+}

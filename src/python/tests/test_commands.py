@@ -294,3 +294,14 @@ def test_older_node_cannot_clear_a_ttl(client, key, monkeypatch):
     assert raised.value.nothing_written
     cleared, added = client.pipeline().patch(key, ttl=math.inf).patch(key, add={"n": 1}).execute(raise_on_error=False)
     assert cleared.code == 37 and isinstance(added, sloop.WriteResult)
+
+
+def test_update_does_not_replace_fields(client, key):
+    client.put(key, "v1")
+    client.patch(key, add={"logins": 41})
+    with pytest.raises(sloop.ArgumentError, match="has fields"):
+        client.update(key, lambda _: "v2")
+    assert client.update(key, lambda _: Change.KEEP) is None
+    assert client.get(key).counters == {b"logins": 41}
+    client.update(key, lambda _: Change.DELETE)
+    assert not client.get(key)

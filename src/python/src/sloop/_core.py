@@ -20,7 +20,7 @@ from ._pool import Pool, target_of
 from ._protocol import Page, Request
 from ._routing import Target
 from ._session import PING_TIMEOUT, Exchange
-from ._types import Change, Data, Duration, Entry, M, WriteResult
+from ._types import Change, Data, Duration, Entry, M, WriteResult, check_no_fields
 from ._writers import Writers
 from .errors import Error, ServerError, Unavailable
 
@@ -297,6 +297,7 @@ class Core:
             if value is Change.DELETE:
                 request = _commands.delete(read.key, context=entry)
             elif isinstance(value, (str, bytes, bytearray, memoryview)):
+                check_no_fields(entry)
                 expiry = entry.expires_at if keeps_expiry else expires_at
                 request = _commands.put(read.key, value, context=entry, ttl=ttl, expires_at=expiry)
             else:

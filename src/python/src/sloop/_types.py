@@ -156,14 +156,18 @@ class Entry:
 
     def merged(self, cls: type[M]) -> M | None:
         """Merges all siblings into one value of type `cls`, or returns None if there are none."""
-        if any(sibling.field for sibling in self.siblings):
-            raise ArgumentError("the key has fields, which a merged value would replace: use a patch")
+        check_no_fields(self)
         if not self.siblings:
             return None
         merged, *others = map(cls.from_bytes, self.values())
         for other in others:
             merged.merge(other)
         return merged
+
+
+def check_no_fields(entry: Entry) -> None:
+    if any(sibling.field for sibling in entry.siblings):
+        raise ArgumentError("the key has fields, which a new value would replace: use a patch")
 
 
 @dataclass(slots=True)

@@ -18,7 +18,7 @@ sys.path.insert(0, str(ROOT / "src/python/src"))
 
 import sloop  # noqa: E402
 
-CODE = re.findall(r"```python\n(def .*?)```", (ROOT / "docs/concepts/fields.md").read_text(), re.DOTALL)[0]
+CODE = re.findall(r"```python\n(.*?)```", (ROOT / "docs/concepts/fields.md").read_text(), re.DOTALL)[0]
 USERS = 12
 
 
@@ -26,21 +26,22 @@ class HttpClient:
     def __init__(self, address):
         self.address = address
 
-    def request(self, method, key, body=None):
+    def request(self, method, key, body=None, ttl=None):
+        headers = {"X-Sloop-Ttl": f"{ttl}s"} if ttl else {}
         with contextlib.closing(HTTPConnection(self.address)) as connection:
-            connection.request(method, f"/kv/{key}", body and json.dumps(body))
+            connection.request(method, f"/kv/{key}", json.dumps(body) if body else None, headers)
             response = connection.getresponse()
             assert response.status in (200, 404), response.read()
             return json.load(response)
 
-    def patch(self, key, **changes):
-        self.request("PATCH", key, changes)
+    def patch(self, key, ttl=None, **changes):
+        self.request("PATCH", key, changes, ttl)
 
     def delete(self, key, context):
         self.request("DELETE", key, {"context": context.context})
 
-    def get(self, key):
-        found = self.request("GET", key)
+    def get(self, key, staleness=None):
+        found = self.request("GET", f"{key}?stale_ms=any" if staleness else key)
         fields = {name.encode(): text.encode() for name, text in found.get("fields", {}).items()}
         counters = {name.encode(): count for name, count in found.get("counters", {}).items()}
         return SimpleNamespace(fields=fields, counters=counters, context=found["context"])
@@ -61,10 +62,13 @@ def run(phase, clients, user):
             app.remove_from_cart(user, "mistake")
             app.update_profile(user, **{f"field{region}": "new"})
             app.report(user, "on")
+            app.add_to_cart(f"{user}-guest{region}", "gift", 1)
+            assert app.check_out(f"{user}-guest{region}") == {b"gift": b"1"}
             if isinstance(client, sloop.Client):
                 client.update(f"opaque:{user}", lambda _: "value", quorum=1)
         else:
             assert app.check_out(user) == ({b"new0": b"2", b"new1": b"2", b"new2": b"2"} if region == 0 else {})
+            assert app.check_out(f"{user}-guest{region}") == {}
             assert client.get(f"user:{user}").fields == {b"field0": b"new", b"field1": b"new", b"field2": b"new"}
             device = client.get(f"device:{user}")
             assert (device.fields, device.counters) == ({b"state": b"on"}, {b"events": 6}), device

@@ -26,7 +26,7 @@ pub struct FieldsJson<'a> {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct FieldName {
-    /// The name of the field that has this value.
+    /// The name of the field that has this value. It is empty for the tombstone that holds the TTL of the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
     /// The name of the counter that has this count, in decimal.

@@ -195,10 +195,12 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         parameter("header", "X-Sloop-Expires-At", "expiry time, in milliseconds since the Unix epoch", &digits),
     ];
     let put_parameters = [write_parameters.clone(), put_options].concat();
-    let mut patch_parameters = put_parameters.clone();
-    patch_parameters.retain(|parameter| {
-        ["wait", "If-Match", "If-None-Match", "X-Sloop-Context"].iter().all(|name| parameter["name"] != *name)
-    });
+    let patch_options = vec![
+        parameter("header", "X-Sloop-Ttl", "time to live of the key, such as 30m, or never to clear it", &nonempty),
+        parameter("header", "X-Sloop-Expires-At", "the key's expiry, in milliseconds since the Unix epoch", &digits),
+    ];
+    let mut patch_parameters = [write_parameters.clone(), patch_options].concat();
+    patch_parameters.retain(|parameter| ["If-Match", "X-Sloop-Context"].iter().all(|name| parameter["name"] != *name));
     let token = json!({"type": "integer", "format": "int64", "minimum": i64::MIN, "maximum": i64::MAX});
     let powers_of_two: Vec<u32> = (0..=15).map(|exponent| 1 << exponent).collect();
     let leaves = json!({"type": "integer", "enum": powers_of_two, "default": 1_024});
@@ -249,9 +251,9 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
             .response(200, "the value was written", &written)
             .with_headers(200, &["ETag", "X-Sloop-Context", "X-Sloop-Level"])
             .errors(WRITE),
-        Operation::new("patch", "/kv/{key}", "patch", "keys", "Set, remove and add to the fields of an ordinary key.")
+        Operation::new("patch", "/kv/{key}", "patch", "keys", "Change the fields or the TTL of an ordinary key.")
             .parameters(&patch_parameters)
-            .required_body(&json_of::<PatchRequest>(requests))
+            .body(&json_of::<PatchRequest>(requests))
             .response(200, "the patch was applied", &written)
             .with_headers(200, &["X-Sloop-Context", "X-Sloop-Level"])
             .errors(WRITE),

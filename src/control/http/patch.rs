@@ -8,7 +8,7 @@ use axum::http::HeaderMap;
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use sloop_wire::limits::MAX_FIELDS;
-use sloop_wire::message::{FieldChange, Patch, Request, ServerError, WriteMode};
+use sloop_wire::message::{FieldChange, Patch, PatchTtl, Request, ServerError, WriteMode};
 use sloop_wire::types::{Key, Value};
 
 use super::access::AuthorizedRequest;
@@ -17,7 +17,7 @@ use super::{ApiError, Result, kv, response};
 
 const FORM: &str = r#"{"set": {"NAME": "TEXT"}, "setBase64": {..}, "remove": ["NAME"], "add": {"NAME": 1}}"#;
 
-/// Changes to at least one field. Each name has 1 to 255 bytes, and may occur only once.
+/// Changes to fields, which a patch with a TTL can omit. Each name has 1 to 255 bytes, and may occur only once.
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -40,19 +40,20 @@ pub(super) struct PatchRequest {
 }
 
 pub(super) async fn patch(
-    AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest,
+    AuthorizedRequest { state, requester, uri, mut headers }: AuthorizedRequest,
     body: Body,
 ) -> Result {
     let key = request::key(&uri, "/kv/")?;
     requester.access.check_write(&key)?;
+    let ttl = if request::take_ttl_never(&mut headers)? { PatchTtl::Clear } else { PatchTtl::Key };
     let options = request::options(&uri, &headers, "w")?;
     let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
     let (patch, headers) = response::offload_if_large(body.len(), move || (parse(key, &headers, &body), headers)).await;
-    kv::write(&state, &requester, &headers, Request::Patch(Patch { options, ..patch? })).await
+    kv::write(&state, &requester, &headers, Request::Patch(Patch { ttl, options, ..patch? })).await
 }
 
 fn parse(key: Key, headers: &HeaderMap, body: &[u8]) -> Result<Patch> {
-    let json: PatchRequest = request::parse_json_object(body, FORM)?;
+    let json: PatchRequest = request::parse_json_object(if body.is_empty() { b"{}" } else { body }, FORM)?;
     let WriteOptions { mode: WriteMode::Blind, operation } =
         request::write_options(&key, headers, None, json.op_id.as_deref())?
     else {

@@ -187,6 +187,11 @@ fn expiry(headers: &HeaderMap) -> Result<Option<Expiry>> {
     }
 }
 
+/// Removes the header `X-Sloop-Ttl: never`, and returns whether the request had it.
+pub(super) fn take_ttl_never(headers: &mut HeaderMap) -> Result<bool> {
+    Ok(header(headers, &TTL)? == Some("never") && headers.remove(&TTL).is_some())
+}
+
 pub(super) fn ttl(name: &str, text: &str) -> Result<Expiry> {
     let ttl = parse_duration(text).map_err(|error| {
         ApiError::malformed(format!("{name}: \"{text}\" is not a duration such as 30s or 12h: {error}"))

@@ -83,6 +83,9 @@ pub(super) struct GetResponse<'a> {
     found: bool,
     #[serde(flatten)]
     fields: Option<FieldsJson<'a>>,
+    /// When the fields and counters expire, in milliseconds since the Unix epoch. Omitted if the key has no TTL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fields_expire_at_millis: Option<u64>,
     /// The value of the sibling with the latest timestamp. Omitted if the key has only fields.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<Base64<'a>>,
@@ -103,8 +106,12 @@ pub(super) struct GetResponse<'a> {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "camelCase")]
 pub(super) struct AbsentResponse<'a> {
     found: bool,
+    /// The expiry of a key whose last field has been removed, in milliseconds since the Unix epoch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fields_expire_at_millis: Option<u64>,
     /// Causal context of a GET. A write that sends it replaces nothing that was written since.
     #[serde(skip_serializing_if = "Option::is_none")]
     context: Option<Base64<'a>>,
@@ -137,7 +144,7 @@ pub(super) struct WriteResponse<'a> {
     tombstone: bool,
     /// When the write was first sent, in milliseconds since the Unix epoch.
     lww_millis: u64,
-    /// Expiry time in milliseconds since the Unix epoch, or null if the value never expires.
+    /// When a put's value or a patch's key expires, in milliseconds since the Unix epoch, or null for never.
     expires_at_millis: Option<u64>,
     /// For each node, the number of its writes that the context covers.
     vector_clock: VectorClock,
@@ -267,6 +274,7 @@ pub(super) async fn get_json(node: &NodeContext, result: ReadResult, permit: Opt
         encode_json(&GetResponse {
             found: true,
             fields: FieldsJson::of(&result),
+            fields_expire_at_millis: result.fields_expire_at.map(|time| time.0),
             value_base64: latest(&result).map(|sibling| Base64(sibling.value.as_bytes())),
             vector_clock,
             context: Base64(&result.context),
@@ -334,7 +342,7 @@ pub(super) fn write_response(
 /// Builds the response to an add or a touch. A touch that finds no value gets a 404, like a GET.
 pub(super) fn edit_response(edited: &EditResult, is_add: bool) -> Response {
     if !edited.applied {
-        return absent(None, Some(edited.revision));
+        return absent(None, Some(edited.revision), None);
     }
     let mut response = json(&EditResponse {
         ok: true,
@@ -412,15 +420,17 @@ fn typed_response(body: Body, content_type: &'static str) -> Response {
     response
 }
 
-fn absent(context: Option<Base64>, revision: Option<u64>) -> Response {
-    let mut response = json(&AbsentResponse { found: false, context, revision });
+fn absent(context: Option<Base64>, revision: Option<u64>, fields_expire_at: Option<WallTime>) -> Response {
+    let fields_expire_at_millis = fields_expire_at.map(|time| time.0);
+    let mut response = json(&AbsentResponse { found: false, fields_expire_at_millis, context, revision });
     *response.status_mut() = StatusCode::NOT_FOUND;
     response
 }
 
 /// Builds the 404 response to a GET. It still has the context and the achieved quorum.
 fn not_found(result: &ReadResult) -> Result {
-    let mut response = absent(Some(Base64(&result.context)), context_revision(&result.context));
+    let mut response =
+        absent(Some(Base64(&result.context)), context_revision(&result.context), result.fields_expire_at);
     insert_headers(response.headers_mut(), &result.context, result.quorum);
     Ok(response)
 }

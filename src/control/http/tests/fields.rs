@@ -34,3 +34,21 @@ async fn bad_patch_writes_nothing() {
         assert_eq!(absent.json()["context"], absent.header("x-sloop-context"));
     }
 }
+
+#[tokio::test]
+async fn ttl_of_a_key_is_set_renewed_and_cleared() {
+    let server = TestServer::start(None).await;
+    let patch = async |ttl, body| server.send(Method::PATCH, "/kv/k", &[("x-sloop-ttl", ttl)], body).await.json();
+    let expiry = async || server.get("/kv/k").await.json()["fieldsExpireAtMillis"].as_u64();
+    let first = patch("1h", r#"{"add": {"n": 1}}"#).await["expiresAtMillis"].as_u64();
+    assert!(first.is_some() && first == expiry().await);
+    let renewed = patch("2h", "").await["expiresAtMillis"].as_u64();
+    assert!(renewed > first && renewed == expiry().await);
+    server.send(Method::PATCH, "/kv/k", &[], r#"{"remove": ["n"]}"#).await;
+    assert_eq!((server.get("/kv/k").await.status, expiry().await), (StatusCode::NOT_FOUND, renewed));
+
+    let both = [("x-sloop-ttl", "never"), ("x-sloop-expires-at", "4000000000000")];
+    server.send(Method::PATCH, "/kv/k", &both, "").await.assert_error(StatusCode::BAD_REQUEST, "sets and clears");
+    assert_eq!(patch("never", "{}").await["ok"], true);
+    assert_eq!(expiry().await, None);
+}

@@ -29,7 +29,7 @@ pub(crate) struct Patch {
     /// interpret the key as hexadecimal
     #[argh(switch)]
     hex: bool,
-    /// time to live of the fields that are set, such as 30m (default: never)
+    /// time to live of the key, such as 30m, or `never`; on its own, it renews the key (default: unchanged)
     #[argh(option)]
     ttl: Option<String>,
     /// number of replicas to wait for, or `local` (default: the cluster's W)
@@ -43,17 +43,18 @@ pub(crate) struct Patch {
 impl Patch {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let key = key(&self.key, self.hex)?;
-        if self.set.is_empty() && self.remove.is_empty() && self.add.is_empty() {
-            return Err(CliError::usage("pass at least one of --set NAME=VALUE, --remove NAME and --add NAME=AMOUNT"));
+        if self.set.is_empty() && self.remove.is_empty() && self.add.is_empty() && self.ttl.is_none() {
+            return Err(CliError::usage("pass --set NAME=VALUE, --remove NAME, --add NAME=AMOUNT or --ttl"));
         }
         let patch = self.remove.into_iter().fold(sloop_client::Patch::new(), sloop_client::Patch::remove);
         let patch = self.set.into_iter().fold(patch, |patch, (name, value)| patch.set(name, value));
         let patch = self.add.into_iter().fold(patch, |patch, (name, amount)| patch.add(name, amount));
-        let mut operation = client.patch(&key, patch).quorum(self.quorum.unwrap_or(0));
-        if let Some(ttl) = self.ttl.filter(|ttl| ttl != "never") {
-            operation = operation.ttl(options::parse_duration_arg("--ttl", &ttl)?);
-        }
-        write(&key, false, operation, self.json).await
+        let operation = match self.ttl.as_deref() {
+            None => client.patch(&key, patch),
+            Some("never") => client.patch(&key, patch.clear_ttl()),
+            Some(ttl) => client.patch(&key, patch).ttl(options::parse_duration_arg("--ttl", ttl)?),
+        };
+        write(&key, false, operation.quorum(self.quorum.unwrap_or(0)), self.json).await
     }
 }
 

@@ -48,7 +48,7 @@ pub(crate) struct Get {
     /// return a state at least as recent as this context, from `sloop get --context` or `sloop put --json`
     #[argh(option)]
     after: Option<String>,
-    /// report on standard error which replicas responded, and how stale the value may be
+    /// report on standard error which replicas responded, how stale the value may be, and when the fields expire
     #[argh(switch)]
     verbose: bool,
     /// print all values and the context as JSON
@@ -112,6 +112,9 @@ impl Get {
         }
         if self.verbose {
             result.notes.push(describe_quorum(entry));
+            if let Some(time) = entry.reply().fields_expire_at {
+                result.notes.push(format!("the fields expire at {}", format_time(time)));
+            }
         }
         match entry.reply().opaque_values().count() {
             0 if entry.is_absent() => result.error = Some(CliError::negative(format!("not found: {}", entry.key()))),
@@ -151,13 +154,16 @@ fn entry_json(entry: &Entry) -> Json {
         });
         merge_json(json, json!(FieldName::of(sibling.field.as_ref())))
     };
-    let fields = json!({
+    let mut fields = json!({
         "found": !entry.is_absent(),
         "valueBase64": entry.latest().map(|sibling| BASE64.encode(sibling.value.as_bytes())),
         "siblings": entry.siblings().iter().map(sibling).collect::<Vec<_>>(),
         "context": BASE64.encode(entry.context()),
         "level": quorum_fields(entry.quorum_report()),
     });
+    if let Some(time) = entry.reply().fields_expire_at {
+        fields["fieldsExpireAtMillis"] = time.0.into();
+    }
     let fields = merge_json(fields, FieldsJson::of(entry.reply()).map_or(json!({}), |fields| json!(fields)));
     merge_json(merge_json(fields, key_fields(entry.key())), revision_fields(context_revision(entry.context())))
 }
@@ -254,15 +260,18 @@ fn version_line(version: &VersionInfo, now: WallTime) -> String {
         Some(time) if time <= now => format!("\texpired {}", format_time(time)),
         Some(time) => format!("\texpires {}", format_time(time)),
     };
-    let value = match &version.value {
+    let value = match (&version.value, &version.field) {
+        (None, Some(field)) if field.is_counter => format!("-\t{} removed", escape(field.name.as_bytes())),
+        (None, Some(field)) if field.name.is_empty() && expires.is_empty() => "-\tTTL cleared".to_owned(),
+        (None, Some(field)) if field.name.is_empty() => format!("-\tTTL of the key{expires}"),
         // Garbage collection has dropped the bytes of an expired value.
-        None if version.expires_at.is_some() => format!("-\t-{expires}"),
-        None => "-\tdeleted".to_owned(),
-        Some(value) => {
+        (None, _) if version.expires_at.is_some() => format!("-\t-{expires}"),
+        (None, _) => "-\tdeleted".to_owned(),
+        (Some(value), field) => {
             let bytes = value.as_bytes();
             let preview = escape(&bytes[..bytes.len().min(PREVIEW_BYTES)]);
             let more = if bytes.len() <= PREVIEW_BYTES { "" } else { ".." };
-            let name = version.field.as_ref().map(|field| escape(field.name.as_bytes()) + "=").unwrap_or_default();
+            let name = field.as_ref().map(|field| escape(field.name.as_bytes()) + "=").unwrap_or_default();
             format!("{} B\t{name}{preview}{more}{expires}", bytes.len())
         }
     };

@@ -34,6 +34,11 @@ impl Shell {
         Put::from_args(&["put"], words).unwrap().execute(self.client.clone()).await
     }
 
+    async fn patch(&self, words: &str) {
+        let patch = Patch::from_args(&["patch"], &Vec::from_iter(words.split(' '))).unwrap();
+        patch.execute(self.client.clone()).await.unwrap();
+    }
+
     async fn get(&self, words: &[&str]) -> RunResult {
         Get::from_args(&["get"], words).unwrap().execute(self.client.clone()).await
     }
@@ -483,10 +488,7 @@ async fn revisions_are_printed_and_compared() {
 #[tokio::test]
 async fn load_restores_fields_and_exact_counts() {
     let shell = Shell::start().await;
-    let patch = async |words: &str| {
-        let patch = Patch::from_args(&["patch"], &Vec::from_iter(words.split(' '))).unwrap();
-        patch.execute(shell.client.clone()).await.unwrap();
-    };
+    let patch = async |words| shell.patch(words).await;
     patch("k --set a=x=y --add n=5 --ttl 1h").await;
     patch("k --set n=text --add a=-1").await;
     assert_eq!(stdout(shell.get(&["k"]).await), "a=x=y\na=-1\nn=text\nn=5\n");
@@ -499,4 +501,21 @@ async fn load_restores_fields_and_exact_counts() {
     }
     patch("k --add n=1").await;
     assert_eq!(shell.client.get("k").await.unwrap().counters()["n"], 6);
+}
+
+#[tokio::test]
+async fn patch_renews_and_clears_the_ttl_of_its_key() {
+    let shell = Shell::start().await;
+    let expiry = async || json(shell.get(&["k", "--json"]).await)["fieldsExpireAtMillis"].as_u64();
+    shell.patch("k --set a=1 --add n=1 --ttl 1h").await;
+    let first = expiry().await;
+    shell.patch("k --ttl 2h").await;
+    shell.patch("k --remove n").await;
+    assert!(first.is_some() && expiry().await > first);
+    assert!(shell.get(&["k", "--verbose"]).await.unwrap().notes[1].starts_with("the fields expire at"));
+    let versions = stdout(shell.siblings(&["k"]).await);
+    assert!(versions.contains("\tTTL of the key\texpires") && versions.contains("\tn removed"), "{versions}");
+    shell.patch("k --ttl never").await;
+    assert_eq!(expiry().await, None);
+    assert!(stdout(shell.siblings(&["k"]).await).contains("\tTTL cleared"));
 }

@@ -5,7 +5,8 @@
 //! {"key":"cart:17","siblings":[{"value":"apples","expiresAtMillis":7}]}  one line per key, in any order
 //! {"keyBase64":"/w==","siblings":[{"valueBase64":"AAEC"}]}               binary data is in base64
 //! {"key":"d","siblings":[{"field":"on","value":"y"},{"counter":"n","value":"3"}]}
-//! {"keys":3}                                                             trailer, which detects truncation
+//! {"key":"e","fieldsExpireAtMillis":7,"siblings":[{"counter":"n","value":"3"}]}
+//! {"keys":4}                                                             trailer, which detects truncation
 //! ```
 //! Siblings are sorted and have no dots or write timestamps, so that the same data produces identical lines on every
 //! cluster. The header and the trailer may have a [`Manifest`].
@@ -31,7 +32,8 @@ pub(super) enum Line {
     Trailer { keys: u64, manifest: Manifest },
 }
 
-/// A value and its expiry time. That of a counter is its count in decimal.
+/// A value and its own expiry time. That of a counter is its count in decimal. As in a replica, the TTL of the key is a
+/// field with an empty name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SavedValue {
     pub(super) field: Option<Field>,
@@ -40,6 +42,15 @@ pub(super) struct SavedValue {
 }
 
 impl SavedValue {
+    fn key_ttl(expires_at: WallTime) -> SavedValue {
+        let field = Some(Field { name: "".into(), is_counter: false });
+        SavedValue { field, value: Value::default(), expires_at: Some(expires_at) }
+    }
+
+    pub(super) fn is_key_ttl(&self) -> bool {
+        self.field.as_ref().is_some_and(|field| field.name.is_empty())
+    }
+
     /// Returns the size of the value and its field's name, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.value.len() + self.field.as_ref().map_or(0, |field| field.name.len())
@@ -76,6 +87,8 @@ struct KeyJson {
     key: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    fields_expire_at_millis: Option<u64>,
     siblings: Vec<SiblingJson>,
 }
 
@@ -104,18 +117,29 @@ pub(super) fn trailer(keys: u64, manifest: Manifest) -> String {
 
 pub(super) fn entry(key: &Key, values: &[SavedValue]) -> String {
     let (key, key_base64) = encode_text_or_base64(key.as_bytes());
-    encode(&KeyJson { key, key_base64, siblings: values.iter().map(sibling).collect() })
+    let fields_expire_at_millis = fields_expire_at(values).map(|time| time.0);
+    let siblings = values.iter().filter(|saved| !saved.is_key_ttl()).map(sibling).collect();
+    encode(&KeyJson { key, key_base64, fields_expire_at_millis, siblings })
+}
+
+pub(super) fn fields_expire_at(values: &[SavedValue]) -> Option<WallTime> {
+    values.iter().find(|saved| saved.is_key_ttl())?.expires_at
 }
 
 /// Returns the live values of a key, sorted. A field has only its latest value, since a dump has no timestamps.
 pub(super) fn values(entry: &Entry) -> Vec<SavedValue> {
+    let key_expiry = entry.reply().fields_expire_at;
     let value = |sibling: &Sibling| SavedValue {
         field: sibling.field.clone(),
         value: sibling.value.clone(),
-        expires_at: sibling.expires_at,
+        expires_at: match &sibling.field {
+            Some(field) if field.is_counter || sibling.expires_at == key_expiry => None,
+            _ => sibling.expires_at,
+        },
     };
     let mut values: Vec<SavedValue> =
         entry.reply().opaque_values().chain(entry.reply().latest_fields().into_values()).map(value).collect();
+    values.extend(key_expiry.map(SavedValue::key_ttl));
     values.sort();
     values
 }
@@ -148,7 +172,7 @@ pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
     if let Ok(TrailerJson { keys, manifest }) = serde_json::from_slice(line) {
         return Ok(Line::Trailer { keys, manifest });
     }
-    let KeyJson { key, key_base64, siblings } =
+    let KeyJson { key, key_base64, fields_expire_at_millis, siblings } =
         serde_json::from_slice(line).map_err(|error| parse_error(line, &error))?;
     let key = Key::new(decode_text_or_base64("the key", key, key_base64)?).map_err(|error| error.to_string())?;
     let value = |sibling: SiblingJson| {
@@ -156,12 +180,15 @@ pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
         let expires_at = sibling.expires_at_millis.map(WallTime);
         let field = match (sibling.field, sibling.counter) {
             (Some(_), Some(_)) => return Err("a value belongs to either a field or a counter".to_owned()),
+            (Some(name), _) | (_, Some(name)) if name.is_empty() => return Err("a field has an empty name".to_owned()),
             (None, Some(name)) => Some(Field { name: name.into(), is_counter: true }),
             (name, None) => name.map(|name| Field { name: name.into(), is_counter: false }),
         };
         Ok(SavedValue { field, value: value.map_err(|error| error.to_string())?, expires_at })
     };
-    Ok(Line::Key(key, siblings.into_iter().map(value).collect::<Result<_, String>>()?))
+    let mut values: Vec<SavedValue> = siblings.into_iter().map(value).collect::<Result<_, String>>()?;
+    values.extend(fields_expire_at_millis.map(WallTime).map(SavedValue::key_ttl));
+    Ok(Line::Key(key, values))
 }
 
 /// Explains why a line is invalid. It may be the header of a later format, which can have any other fields.

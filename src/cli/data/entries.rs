@@ -113,7 +113,7 @@ impl Entries {
         // Batches grow gradually but shrink immediately, so that large values fit in memory.
         self.batch_size =
             (batch.len() * TARGET_BATCH_BYTES / bytes.max(1)).clamp(1, MAX_BATCH_KEYS.min(2 * self.batch_size));
-        entries.retain(|(_, values)| !values.is_empty());
+        entries.retain(|(_, values)| !values.iter().all(SavedValue::is_key_ttl));
         Ok(Some(entries))
     }
 

@@ -15,6 +15,7 @@ use argh::FromArgs;
 use serde_json::json;
 use sloop_client::{Client, Key, Operation, OperationId, WriteMode, WriteResult};
 use sloop_wire::message::{Expiry, ServerError, write_digest};
+use sloop_wire::types::WallTime;
 use tokio::task::JoinSet;
 
 use super::dump_format::{self, Line, SavedValue};
@@ -242,7 +243,7 @@ async fn load_key(
 ) -> sloop_client::Result<KeyOutcome> {
     let entry = with_retries(|| client.get(key)).await?;
     let mut current = dump_format::values(&entry);
-    if keep && current.iter().any(|value| !values.contains(value)) {
+    if keep && !entry.is_absent() && current.iter().any(|value| !values.contains(value)) {
         return Ok(KeyOutcome { is_written: false, expired: 0 });
     }
     // Sort by expiry, so that expired values come first. If the key already has exactly the remaining values, nothing
@@ -257,8 +258,11 @@ async fn load_key(
     if values.iter().any(|saved| saved.field.is_some()) {
         if values[0].expires_at.is_some() {
             let now_ms = with_retries(|| client.info()).await?.time_ms;
-            expired +=
-                values.extract_if(.., |saved| saved.expires_at.is_some_and(|time| time.0 <= now_ms)).count() as u64;
+            let has_passed = |time: Option<WallTime>| time.is_some_and(|time| time.0 <= now_ms);
+            let is_key_expired = has_passed(dump_format::fields_expire_at(&values));
+            let is_expired =
+                |saved: &mut SavedValue| has_passed(saved.expires_at) || (is_key_expired && saved.field.is_some());
+            expired += values.extract_if(.., is_expired).filter(|saved| !saved.is_key_ttl()).count() as u64;
         }
         if current == values {
             return Ok(KeyOutcome { is_written: false, expired });
@@ -383,7 +387,7 @@ impl<R: Read> DumpReader<R> {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::types::{Value, WallTime};
+    use sloop_wire::types::Value;
 
     use super::*;
 

@@ -519,3 +519,52 @@ async fn patch_renews_and_clears_the_ttl_of_its_key() {
     assert_eq!(expiry().await, None);
     assert!(stdout(shell.siblings(&["k"]).await).contains("\tTTL cleared"));
 }
+
+fn dump_of(line: &str) -> String {
+    format!("{}\n{line}\n{{\"keys\":1}}\n", dump_format::header(Manifest::default()))
+}
+
+#[tokio::test]
+async fn load_replaces_the_ttl_of_a_key() {
+    let lines = [
+        r#"{"key":"k","fieldsExpireAtMillis":4000000000000,"siblings":[{"counter":"n","value":"3"}]}"#,
+        r#"{"key":"k","fieldsExpireAtMillis":4000000000000,"siblings":[{"value":"plain"}]}"#,
+        concat!(
+            r#"{"key":"k","fieldsExpireAtMillis":4000000000001,"siblings":["#,
+            r#"{"field":"a","value":"1","expiresAtMillis":4000000000000},{"field":"b","value":"2"}]}"#
+        ),
+        concat!(
+            r#"{"key":"k","siblings":["#,
+            r#"{"field":"a","value":"1","expiresAtMillis":4000000000000},{"counter":"n","value":"3"}]}"#
+        ),
+        r#"{"key":"k","siblings":[{"field":"a","value":"1"}]}"#,
+        r#"{"key":"k","siblings":[{"value":"plain"}]}"#,
+    ];
+    for dump in lines.map(dump_of) {
+        for (before, options) in [
+            (&[][..], &[][..]),
+            (&["k --set a=1 --add n=5 --ttl 1h"], &[]),
+            (&["k --add n=5 --ttl 1h", "k --remove n"], &["--keep"]),
+        ] {
+            let shell = Shell::start().await;
+            for words in before {
+                shell.patch(words).await;
+            }
+            for summary in ["1 written", "0 written"] {
+                assert!(shell.load(options, &dump).await.unwrap().contains(summary), "{before:?} {dump}");
+                assert_eq!(shell.dump(&[]).await, dump, "{before:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn load_skips_the_fields_of_an_expired_key() {
+    let shell = Shell::start().await;
+    shell.patch("k --add n=5 --ttl 1h").await;
+    let line =
+        r#"{"key":"k","fieldsExpireAtMillis":7,"siblings":[{"field":"a","value":"1"},{"counter":"n","value":"3"}]}"#;
+    assert!(shell.load(&[], &dump_of(line)).await.unwrap().contains("2 values were left out"));
+    let entry = shell.client.get("k").await.unwrap();
+    assert!(entry.is_absent() && entry.fields_expire_at().is_none());
+}

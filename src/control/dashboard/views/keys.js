@@ -14,6 +14,20 @@ const encode = text => btoa(toUtf8(text))
 const problem = message => h('p', { className: 'problem' }, icon('bad'), message)
 const isLive = version => !version.tombstone && !version.expired
 const nameOf = version => version.field ?? version.counter
+const isKeyTtl = version => version.field === ''
+
+/** Marks the fields that have expired with their key. */
+function withKeyTtl(versions) {
+  const ttls = versions.filter(isKeyTtl)
+  if (!ttls.length || !ttls.every(ttl => ttl.expired)) return versions
+  const expiry = { expired: true, expiresAtMillis: lastExpiry(ttls) }
+  return versions.map(each => (nameOf(each) && each.lwwMillis < expiry.expiresAtMillis ? { ...each, ...expiry } : each))
+}
+
+function describeTombstone(version) {
+  if (isKeyTtl(version)) return version.expiresAtMillis === null ? 'TTL cleared' : 'TTL of the key'
+  return version.expired ? 'expired' : version.counter ? `${version.counter} removed` : 'deleted'
+}
 
 /** Returns the latest expiry of the siblings, or null if one of them never expires. */
 function lastExpiry(siblings) {
@@ -56,7 +70,8 @@ function finding(replicas, versions) {
     const text = 'These values were written concurrently. Keep one of them, or write a merged value.'
     return { level: 'warn', title: `${values} siblings`, text }
   }
-  const title = fields ? plural(fields, 'field') : values ? 'One value' : versions[0].expired ? 'Expired' : 'Deleted'
+  const isExpired = versions.some(version => version.expired)
+  const title = fields ? plural(fields, 'field') : values ? 'One value' : isExpired ? 'Expired' : 'Deleted'
   if (behind.length) {
     const list = behind.map(replica => replica.name)
     return {
@@ -213,7 +228,7 @@ export default function keys({ request }) {
     const { text, isTruncated, isText } = readable(version)
     const name = nameOf(version) ? h('b', {}, `${nameOf(version)}: `) : ''
     const value = version.tombstone
-      ? [h('em', {}, version.expired ? 'expired' : 'deleted')]
+      ? [h('em', {}, describeTombstone(version))]
       : [
           h('pre', {}, name, h(version.expired ? 's' : 'span', {}, text, isTruncated ? ' …' : '')),
           h('small', {}, version.counter ? 'counter' : `${bytes(version.valueBytes)}${isText ? '' : ', binary'}`),
@@ -285,14 +300,15 @@ export default function keys({ request }) {
   }
 
   /** Shows the copies of a key. `read` is the result of reading a linearizable key, and otherwise null. */
-  function show(key, { replicas, versions, partition }, read) {
+  function show(key, { replicas, versions: stored, partition }, read) {
+    const versions = withKeyTtl(stored)
     const { level, title, text } = read ? revisionFinding(read) : finding(replicas, versions)
     const values = versions.filter(isLive)
     const hasFields = values.some(nameOf)
     const isOne = values.length < 2 || read !== null || hasFields
     // The receipt of a patch is a tombstone, but has deleted nothing.
     const byName = (left, right) => (nameOf(left) ?? '').localeCompare(nameOf(right) ?? '')
-    const rows = hasFields ? versions.filter(version => !version.tombstone).sort(byName) : versions
+    const rows = hasFields ? versions.filter(version => !version.tombstone || isKeyTtl(version)).sort(byName) : versions
     const heads = ['Value', 'Written'].map(name => h('th', {}, name))
     const replicaHeads = replicas.map(replica => h('th', { className: 'replica' }, replica.name))
     const table = h(

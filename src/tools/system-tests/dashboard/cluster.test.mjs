@@ -159,6 +159,17 @@ test('an expired value is shown as expired', SLOW, async () => {
   assert.match(await page.evaluate("$('.versions').innerText"), /expired/)
 })
 
+test('fields are shown with the TTL of their key', SLOW, async () => {
+  const body = JSON.stringify({ set: { apples: '2' }, add: { changes: 1 } })
+  for (const [ttl, title] of Object.entries({ '1h': '2 fields', '1s': 'Expired' })) {
+    await fetch(`${http(1)}/kv/basket`, { method: 'PATCH', headers: { 'X-Sloop-Ttl': ttl }, body })
+    await page.until(
+      `($('#key').value = 'basket', $('.lookup').requestSubmit(), $('.answer h2')?.textContent === '${title}')`,
+    )
+    assert.match(await page.evaluate("$('.versions').innerText"), /TTL of the key/)
+  }
+})
+
 test('a binary key is listed and opened', SLOW, async () => {
   await write(1, 'bin%20%FF%2F%00', 'binary key')
   await page.tab.fill('#prefix', 'bin \\xff')

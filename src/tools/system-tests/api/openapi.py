@@ -56,6 +56,8 @@ def check_generated_client():
     assert patch.sync("cart", client=client, body=PatchRequest.from_dict({"set": {"a": "1"}, "add": {"n": 2}})).ok
     cart = get.sync("cart", client=client)
     assert cart.fields["a"] == "1" and cart.counters["n"] == 2
+    renewed = patch.sync("cart", client=client, x_sloop_ttl="1h")
+    assert get.sync("cart", client=client).fields_expire_at_millis == renewed.expires_at_millis
     assert edit.sync("=count", client=client, add=-2).sum_ == -2
     etag = get.sync_detailed("=count", client=client).headers["ETag"]
     assert put.sync("=count", client=client, body=File(io.BytesIO(b"0")), if_match=etag).ok
@@ -79,7 +81,8 @@ def check_with_schemathesis():
     schemas = document["components"]["schemas"]
     for envelope in [schemas["WriteRequest"]["dependentSchemas"]["valueBase64"], schemas["DeleteRequest"]]:
         envelope["properties"]["context"] = {"enum": [None]}
-    # A patch needs at least one change, and may not name a field twice.
+    # A patch without a TTL needs at least one change, and none may name a field twice.
+    document["paths"]["/kv/{key}"]["patch"]["requestBody"]["required"] = True
     changes = {"set": {"a": "1"}, "setBase64": {"b": "AP8="}, "remove": ["c"], "add": {"d": -1}}
     schemas["PatchRequest"] = {"type": "object", "enum": [changes]}
     Path("strict.json").write_text(json.dumps(document))

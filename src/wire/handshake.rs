@@ -18,7 +18,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::codec::{DecodeError, Reader, Result, put_bytes16, put_text, put_variant, unknown_tag};
 use super::error::{get_error, put_error};
 use crate::limits::MAX_NODE_NAME_BYTES;
-use crate::message::ServerError;
+use crate::message::{ClientResponse, Outcome, ReadResult, Reply, ServerError};
 use crate::types::{ClusterId, CoreId, LengthError};
 
 const MAGIC: [u8; 4] = *b"SLOP";
@@ -88,6 +88,33 @@ impl Features {
     /// Whether all features of `required` are set.
     pub fn contains(self, required: Features) -> bool {
         self.intersection(required) == required
+    }
+
+    /// Returns a response as a client with only these features gets it, or `None` if it needs no change.
+    #[inline]
+    pub fn adapt(self, response: &ClientResponse) -> Option<ClientResponse> {
+        match response {
+            ClientResponse::Single(outcome) => self.adapt_outcome(outcome).map(ClientResponse::Single),
+            ClientResponse::Batch(outcomes) if outcomes.iter().any(|outcome| self.adapt_outcome(outcome).is_some()) => {
+                let adapted =
+                    outcomes.iter().map(|outcome| self.adapt_outcome(outcome).unwrap_or_else(|| outcome.clone()));
+                Some(ClientResponse::Batch(adapted.collect()))
+            }
+            _ => None,
+        }
+    }
+
+    fn adapt_outcome(self, outcome: &Outcome) -> Option<Outcome> {
+        match outcome.as_ref().ok()? {
+            reply if !self.contains(Features::FIELDS) && reply.has_fields() => {
+                let reason = "the key has fields, which this client cannot read: upgrade the client to 0.3 or later";
+                Some(Err(ServerError::WrongKeyKind { reason: reason.to_owned() }))
+            }
+            Reply::Read(found) if !self.contains(Features::KEY_TTL) && found.fields_expire_at.is_some() => {
+                Some(Ok(Reply::Read(ReadResult { fields_expire_at: None, ..found.clone() })))
+            }
+            _ => None,
+        }
     }
 }
 

@@ -23,7 +23,6 @@ pub use refusal::Refusal;
 
 use super::ring::{InvalidLayout, LayoutId, Partition, Ring, ShardMap};
 use super::types::{ClusterId, CoreId, Dot, DotList, Key, NodeId, OperationId, Value, WallTime};
-use crate::handshake::Features;
 use crate::limits::{
     DEFAULT_TIMEOUT, MAX_NODES, MAX_PAGE_KEYS, MAX_TIMEOUT, MAX_TTL, MAX_WAITING_VALUE_BYTES, MIN_TTL,
 };
@@ -592,24 +591,11 @@ impl Sibling {
 }
 
 impl Reply {
-    fn has_fields(&self) -> bool {
+    pub(crate) fn has_fields(&self) -> bool {
         match self {
             Reply::Read(found) => found.has_fields(),
             Reply::Siblings(list) => list.versions.iter().any(|version| version.field.is_some()),
             _ => false,
-        }
-    }
-
-    fn for_older_client(&self, features: Features) -> Option<Outcome> {
-        match self {
-            _ if !features.contains(Features::FIELDS) && self.has_fields() => {
-                let reason = "the key has fields, which this client cannot read: upgrade the client to 0.3 or later";
-                Some(Err(ServerError::WrongKeyKind { reason: reason.to_owned() }))
-            }
-            Reply::Read(found) if !features.contains(Features::KEY_TTL) && found.fields_expire_at.is_some() => {
-                Some(Ok(Reply::Read(ReadResult { fields_expire_at: None, ..found.clone() })))
-            }
-            _ => None,
         }
     }
 
@@ -621,22 +607,6 @@ impl Reply {
             Reply::Edit(edited) => Some(&mut edited.quorum),
             Reply::Keys(page) => Some(&mut page.quorum),
             Reply::Siblings(_) | Reply::Group(_) => None,
-        }
-    }
-}
-
-impl ClientResponse {
-    /// Returns the response for a client that has only these features, or `None` if it can read this one.
-    #[inline]
-    pub fn for_older_client(&self, features: Features) -> Option<ClientResponse> {
-        let adapt = |outcome: &Outcome| outcome.as_ref().ok()?.for_older_client(features);
-        match self {
-            ClientResponse::Single(outcome) => adapt(outcome).map(ClientResponse::Single),
-            ClientResponse::Batch(outcomes) if outcomes.iter().any(|outcome| adapt(outcome).is_some()) => {
-                let outcomes = outcomes.iter().map(|outcome| adapt(outcome).unwrap_or_else(|| outcome.clone()));
-                Some(ClientResponse::Batch(outcomes.collect()))
-            }
-            _ => None,
         }
     }
 }

@@ -97,7 +97,7 @@ impl Connection {
     pub fn respond_to_client(&self, tag: RequestTag, response: &ClientResponse) -> usize {
         let substitute = match &self.protocol {
             Protocol::Binary(Binary { features, .. }) if !features.contains(Features::CLIENT) => {
-                response.for_older_client(*features)
+                features.adapt(response)
             }
             _ => None,
         };

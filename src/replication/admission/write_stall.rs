@@ -99,9 +99,9 @@ impl WriteStall {
     }
 
     /// Keeps the matching writes from starting, because their client has given up.
-    pub(crate) fn withdraw(&mut self, matches: impl Fn(Requester, &Request) -> bool) {
+    pub(crate) fn withdraw(&mut self, matches: impl Fn(Requester, Option<&Request>) -> bool) {
         for stalled in &mut self.writes {
-            if stalled.write.request().is_some_and(|request| matches(stalled.reply_to.requester, request)) {
+            if matches(stalled.reply_to.requester, stalled.write.request()) {
                 stalled.expires_at = Instant::default();
             }
         }

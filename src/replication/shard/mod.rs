@@ -493,8 +493,8 @@ impl Shard {
             PeerRequest::QuorumRead(key) => paxos.reader.start(state, store, &mut paxos.router, reply_to, key),
             PeerRequest::Withdraw { key, operation } => {
                 self.write_stall.withdraw(|_, request| {
-                    request.key() == Some(&key)
-                        && request.operation().and_then(OperationNumber::from_id) == Some(operation)
+                    request.and_then(Request::key) == Some(&key)
+                        && request.and_then(Request::operation).and_then(OperationNumber::from_id) == Some(operation)
                 });
                 for waiter in paxos.router.forwarded_waiters(&key, operation) {
                     paxos.withdraw(state, waiter);

@@ -104,7 +104,7 @@ impl VersionSet {
         live.filter(move |(i, _)| is_first(*i)).filter_map(|(_, version)| Some((version, version.value.as_ref()?)))
     }
 
-    /// Returns whether a get at `now` finds a value, a field or a counter. This needs only the [head](VersionSet::head).
+    /// Returns whether a get at `now` finds anything. This needs only the [head](VersionSet::head).
     pub fn is_present(&self, now: WallTime) -> bool {
         let expired_at = Expiries::of(&self.versions).passed_by(now);
         self.visible(now).next().is_some() || self.has_unremoved_count(expired_at)
@@ -320,6 +320,15 @@ impl VersionSet {
             version.value = None;
         }
         result
+    }
+
+    /// Returns a copy without values in which all fields are replaced, or `None` if no field has a
+    /// [marker](super::Marker).
+    pub(crate) fn without_marked_fields(&self) -> Option<VersionSet> {
+        self.versions.iter().find_map(Version::marker)?;
+        let mut result = self.without_values();
+        result.versions.retain(|version| version.field().is_none());
+        Some(result)
     }
 
     /// Returns a copy in which every value is empty. It has the same digest, merges in the same way, and expires at the

@@ -32,14 +32,16 @@ const MAX_DROP_DELAY: Duration = DEDUP_WINDOW.saturating_add(MAX_SWEEP_INTERVAL.
 /// Replaces a key's newest versions with a copy without values. Returns that copy, and the LSN that makes it durable.
 pub(super) fn drop_values_of(state: &mut ShardState, key: &Key, versions: &VersionSet) -> (Arc<VersionSet>, Lsn) {
     let stripped = Arc::new(versions.without_values());
-    let mutation = Mutation::Merge {
-        merged: Arc::clone(&stripped),
-        incoming: Arc::clone(&stripped),
-        replaced: Default::default(),
-        leaf_delta: LeafDelta::between(key, Some(versions), Some(&stripped)),
-    };
-    let lsn = state.append_versions(key.clone(), Some(Arc::clone(&stripped)), mutation);
+    let leaf_delta = LeafDelta::between(key, Some(versions), Some(&stripped));
+    let lsn = overwrite(state, key, &stripped, leaf_delta);
     (stripped, lsn)
+}
+
+/// Replaces a key's newest versions with a part of them, and returns the LSN that makes this durable.
+pub(super) fn overwrite(state: &mut ShardState, key: &Key, rest: &Arc<VersionSet>, leaf_delta: LeafDelta) -> Lsn {
+    let (merged, incoming) = (Arc::clone(rest), Arc::clone(rest));
+    let mutation = Mutation::Merge { merged, incoming, replaced: Default::default(), leaf_delta };
+    state.append_versions(key.clone(), Some(Arc::clone(rest)), mutation)
 }
 
 /// A page of keys whose expired values are being dropped.

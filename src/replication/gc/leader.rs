@@ -89,7 +89,7 @@ impl Round {
         }
     }
 
-    /// Resends the drain request when a retry is due, and fails the round if it has timed out.
+    /// Resends the current step when a retry is due, and fails the round if it has timed out.
     fn on_tick(&mut self, state: &mut ShardState, local: &mut VecDeque<GcRequest>) -> Result<(), FailureReason> {
         if state.now.instant.since(self.started_at) >= ROUND_TIMEOUT {
             let slowest = self.unconfirmed.first().unwrap_or(&state.view.me);
@@ -109,8 +109,8 @@ impl Round {
         }
     }
 
-    /// Counts a member's confirmation, and starts the next step once all have confirmed. A member that has not drained
-    /// yet is asked again later. Any other response fails the round.
+    /// Counts a member's confirmation, and starts the next step once all have confirmed. A member that has not finished
+    /// its step yet is asked again later. Any other response fails the round.
     fn on_response(
         &mut self,
         state: &mut ShardState,
@@ -122,7 +122,7 @@ impl Round {
         match (self.stage, &flags[..]) {
             (Stage::Agree, _) if flags.len() == self.keys.len() => self.retain_agreed(&flags),
             (Stage::Agree, _) if !state.view.layout.is_replica(from, self.partition) => {}
-            (Stage::Drain, [false]) => {
+            (Stage::Drain | Stage::Hide, [false, ..]) => {
                 // Most members are only waiting for one WAL write, so poll quickly at first and then back off.
                 let now = state.now.instant;
                 self.members_to_retry.push(from);
@@ -130,7 +130,7 @@ impl Round {
                 return Ok(());
             }
             (Stage::Fence, [false, ..]) => return Err(FailureReason::ConcurrentWrite(from)),
-            (Stage::Fence, [true, unchanged @ ..]) if unchanged.len() == self.keys.len() => {
+            (Stage::Fence | Stage::Hide, [true, unchanged @ ..]) if unchanged.len() == self.keys.len() => {
                 self.retain_agreed(unchanged)
             }
             (Stage::Fence, [true]) if !state.view.layout.is_replica(from, self.partition) => {}

@@ -14,7 +14,8 @@
 //!   Drain ───── repeated until done ──────▶ finishes earlier work; its requests now carry the round number
 //!   Fence ────────────────────────────────▶ rejects versions that arrive without the round number
 //!                                                                      says which keys are still unchanged
-//!   Hide ────────────────────────────────────────────────────────────▶ hides the keys from reads and repair
+//!   Hide ────────────────────────────────────────────────────────────▶ hides the keys from reads and repair, and
+//!                                                                      durably drops fields that have markers
 //!   Purge, the leader last ──────────────────────────────────────────▶ deletes the keys that have not changed, and
 //!                                                                      hides them until no read can still find them
 //! ```
@@ -64,6 +65,10 @@
 //! replica that has purged the key creates a new version, that version may meet the tombstone on another replica. The
 //! two become siblings, which readers do not notice. Actor ids stay valid too: any earlier dot that a new version
 //! claims to have seen belongs to a version that was indeed seen and deleted.
+//!
+//! That is not enough for a key with [markers](crate::causality::Marker), whose other versions are dead only because of
+//! them. The new version would replace just the markers of its own actor, and revive the rest. All replicas therefore
+//! replace the fields of such a key in `Hide`, which is repeated until that is durable, before any of them purges it.
 //!
 //! # Why a deleted or expired register need not be chosen
 //! Repair also spreads proposals that have failed, so a register that all replicas hold may still have a *rival*: a

@@ -4,6 +4,7 @@
 //! since is still as it was read, so the later steps need no read.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::ring::Partition;
@@ -11,7 +12,7 @@ use sloop_wire::types::{Instant, Key};
 
 use super::GarbageCollector;
 use super::clock::{expiry_delay, millis, retry_delay};
-use super::expired::drop_values_of;
+use super::expired::{drop_values_of, overwrite};
 use crate::causality::{AcceptorRecord, Floor, Register, VersionSet};
 use crate::ids::Lsn;
 use crate::io::{LoadMode, LoadResult, Mutation};
@@ -32,6 +33,8 @@ pub(super) struct Participant {
     expires_at: Instant,
     drain_barrier: Option<DrainBarrier>,
     pending: Option<PendingAgree>,
+    /// The last WAL record with which this round has dropped the fields of a key.
+    fields_dropped_at: Option<Lsn>,
 }
 
 /// A key that the leader wants to collect.
@@ -41,6 +44,8 @@ pub(super) struct Candidate {
     digest: u64,
     /// The effect of removing the key, once this shard has agreed to that.
     removal: Option<LeafDelta>,
+    /// What is left of a key with markers once its fields are dropped, and the effect of that.
+    without_fields: Option<(Arc<VersionSet>, LeafDelta)>,
 }
 
 /// The work that was in flight when the leader first asked this shard to drain.
@@ -92,6 +97,7 @@ impl Participant {
         }
         self.discard_keys(state);
         self.drain_barrier = None;
+        self.fields_dropped_at = None;
         if let Some(PendingAgree { reply_to: Some(reply_to), .. }) = self.pending.take() {
             state.respond_if_pending(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
         }
@@ -138,10 +144,10 @@ impl Participant {
                 return Some(PeerResponse::Gc(flags));
             }
             GcStep::Hide(agreed) if is_current && agreed.len() == self.keys.len() => {
-                for (Candidate { key, digest, .. }, _) in self.keys.iter().zip(agreed).filter(|(_, agreed)| *agreed) {
-                    state.fences.hide(key.clone(), *digest, state.now.instant + HIDE_TIMEOUT);
+                if state.wal_failed {
+                    return Some(PeerResponse::Rejected(Rejection::WalFailed));
                 }
-                true
+                return Some(PeerResponse::Gc(self.hide(state, &agreed)));
             }
             GcStep::Purge(agreed) if is_current && agreed.len() == self.keys.len() => {
                 if state.wal_failed {
@@ -186,7 +192,7 @@ impl Participant {
             if !state.keys.is_busy(state.ring, &key) {
                 state.fences.watch_key(key.clone(), state.ring.partition(&key));
             }
-            self.keys.push(Candidate { key, digest, removal: None });
+            self.keys.push(Candidate { key, digest, removal: None, without_fields: None });
         }
         if let Some(reply_to) = reply_to {
             state.pending_responses.insert(reply_to, PendingResponse::Gc);
@@ -199,7 +205,7 @@ impl Participant {
         let Some(step) = &mut self.pending else { return };
         step.loads_in_flight -= 1;
         let Ok(Some(mut versions)) = result else { return };
-        let Candidate { key, digest, removal } = &mut self.keys[index];
+        let Candidate { key, digest, removal, without_fields } = &mut self.keys[index];
         let is_leader = step.reply_to.is_none();
         if key_digest(key, &versions) != *digest
             || !is_collectable(state, key, &versions)
@@ -219,6 +225,10 @@ impl Participant {
             }
         }
         *removal = Some(LeafDelta::between(key, Some(&versions), None));
+        if let Some(rest) = versions.without_marked_fields() {
+            let leaf_delta = LeafDelta::between(key, Some(&versions), Some(&rest));
+            *without_fields = Some((Arc::new(rest), leaf_delta));
+        }
     }
 
     /// Starts the next loads of a pending `Agree`, and finishes the step after its last key. Returns the response only
@@ -252,6 +262,29 @@ impl Participant {
             return None;
         }
         respond_once_durable(state, step.reply_to, response, step.last_lsn)
+    }
+
+    /// Hides the agreed keys, and drops the fields of those with markers. Returns whether that is durable and, if there
+    /// are such keys, which keys are still unchanged.
+    fn hide(&mut self, state: &mut ShardState, agreed: &[bool]) -> Vec<bool> {
+        for (candidate, _) in self.keys.iter_mut().zip(agreed).filter(|(_, agreed)| **agreed) {
+            let Candidate { key, digest, removal, without_fields } = candidate;
+            if let Some((rest, leaf_delta)) = without_fields.take() {
+                let lsn = self.fields_dropped_at.get_or_insert_default();
+                if is_unchanged(state, key) {
+                    *lsn = overwrite(state, key, &rest, leaf_delta);
+                    state.fences.watch_key(key.clone(), state.ring.partition(key));
+                    *digest = key_digest(key, &rest);
+                    *removal = Some(LeafDelta::between(key, Some(&rest), None));
+                } else {
+                    *removal = None;
+                }
+            }
+            state.fences.hide(key.clone(), *digest, state.now.instant + HIDE_TIMEOUT);
+        }
+        let Some(lsn) = self.fields_dropped_at else { return vec![true] };
+        let unchanged = self.keys.iter().map(|candidate| candidate.removal_if_unchanged(state).is_some());
+        std::iter::once(state.is_durable(lsn)).chain(unchanged).collect()
     }
 
     /// Removes the agreed keys that have not changed, and returns the LSN that makes this durable.

@@ -274,20 +274,22 @@ impl GarbageCollector {
 
     /// Plans the sweeps that are due in a partition.
     fn visit(&mut self, state: &ShardState, partition: Partition) {
-        let [expiry_horizons @ .., (_, tombstone_horizon)] =
+        let [expiry_horizons @ .., _, (_, tombstone_horizon)] =
             Cursor::COLLECTING.map(|cursor| (cursor, self.horizon_of(state, partition, cursor)));
         // Computing this horizon checks every member, so skip it for partitions that this node does not replicate.
         let may_drop_values = Action::DropValues.is_possible(state, partition);
         let value_drop_horizon = may_drop_values.then(|| self.horizon_of(state, partition, Cursor::Values)).flatten();
         let backlog = self.backlogs.entry(partition).or_default();
-        // Tombstones pile up while rounds cannot run, so their sweep may take hours. The others interrupt it.
-        if backlog.page_keys > 0 || backlog.sweeps.iter().any(|sweep| sweep.cursor != Cursor::Tombstones) {
+        // Deleted keys pile up while rounds cannot run, so their sweeps may take hours. The others interrupt them.
+        let is_interruptible = |sweep: &Sweep| matches!(sweep.cursor, Cursor::ExpiredFields | Cursor::Tombstones);
+        if backlog.page_keys > 0 || !backlog.sweeps.iter().all(is_interruptible) {
             return;
         }
         let may_collect = Action::Collect.is_possible(state, partition) && backlog.backoff_until <= state.now.instant;
         if let Some(horizon) = tombstone_horizon.filter(|_| may_collect && !backlog.is_sweeping) {
             backlog.plan_future_tombstone_sweep(state, self.grace);
             backlog.plan(Action::Collect, Cursor::Tombstones, horizon);
+            backlog.plan(Action::Collect, Cursor::ExpiredFields, horizon);
         }
         // The last sweep runs first, so values are dropped only if a round leaves their keys behind.
         if let Some(horizon) = value_drop_horizon {

@@ -1,6 +1,6 @@
 //! A replica's part in a round of garbage collection.
 
-use sloop_wire::message::Expiry;
+use sloop_wire::message::{Expiry, FieldChange, Patch};
 
 use super::*;
 use crate::merkle::key_digest;
@@ -62,4 +62,28 @@ fn key_of_a_suspended_partition_counts_as_changed() {
     let Shard { state, repair, .. } = &mut harness.shard;
     repair.on_suspended(state, state.ring.partition(&key("a")));
     expect(&mut harness, GcStep::Fence, &PeerResponse::Gc(vec![true, false]));
+}
+
+/// A replica that has purged the key would otherwise replace the TTL on this one, but not the fields of other actors.
+#[test]
+fn expired_fields_are_dropped_durably_before_any_purge() {
+    for is_written_after_fence in [false, true] {
+        let mut harness = Harness::new();
+        let mut patch = Patch::new(key("a"), vec![("n".into(), FieldChange::Add(1))]);
+        patch.options.expiry = Some(Expiry::After(1_000));
+        harness.write(Request::Patch(patch.clone()));
+        harness.now = harness.now + Duration::from_secs(2);
+        let agree = GcStep::Agree(vec![(key("a"), key_digest(&key("a"), &harness.durable[&key("a")]))]);
+        expect(&mut harness, agree, &PeerResponse::Gc(vec![true]));
+        expect(&mut harness, GcStep::Drain, &PeerResponse::Gc(vec![true]));
+        expect(&mut harness, GcStep::Fence, &PeerResponse::Gc(vec![true, true]));
+        if is_written_after_fence {
+            harness.write(Request::Patch(patch));
+        } else {
+            expect(&mut harness, GcStep::Hide(vec![true]), &PeerResponse::Gc(vec![false, false]));
+            harness.sync();
+        }
+        expect(&mut harness, GcStep::Hide(vec![true]), &PeerResponse::Gc(vec![true, !is_written_after_fence]));
+        assert_eq!(harness.durable[&key("a")].has_counters(), is_written_after_fence);
+    }
 }

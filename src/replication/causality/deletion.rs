@@ -1,6 +1,6 @@
 //! The garbage collection queues: an index, kept by the store, of the keys that are deleted or will expire.
 //!
-//! Each partition has three queues, all ordered by deletion time. A key has exactly one entry if it is deleted or all of
+//! Each partition has three queues, ordered by deletion time. A key has exactly one entry if it is deleted or all of
 //! its values expire, and none otherwise. The entry is a function of the key's versions, so writes maintain the queues
 //! and garbage collection only reads them. The queues do not depend on the grace period, which may change across
 //! restarts.
@@ -40,13 +40,13 @@ impl Deletion {
     /// Returns the entry for a key with these versions, or `None` if one of its values never expires.
     pub fn of(versions: &VersionSet) -> Option<Deletion> {
         let expires_at = versions.expires_at()?;
-        if expires_at != WallTime(0) {
-            let queue = if versions.has_expiring_fields() { GcQueue::ExpiringFields } else { GcQueue::Expiring };
-            return Some(Deletion { queue, time: expires_at });
+        if expires_at != WallTime(0) && !versions.has_expiring_fields() {
+            return Some(Deletion { queue: GcQueue::Expiring, time: expires_at });
         }
+        let queue = if expires_at == WallTime(0) { GcQueue::Tombstones } else { GcQueue::ExpiringFields };
         // A version whose expired value was dropped keeps its expiry.
         let times = versions.as_slice().iter().map(|version| version.expires_at().unwrap_or(version.written_at));
-        Some(Deletion { queue: GcQueue::Tombstones, time: times.max().unwrap_or_default() })
+        Some(Deletion { queue, time: times.fold(expires_at, WallTime::max) })
     }
 }
 

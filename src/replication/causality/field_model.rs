@@ -43,7 +43,7 @@ impl Replica {
     }
 
     fn remove_counter(&mut self, step: usize) {
-        if self.added != 0 {
+        if self.versions.siblings(WallTime(0)).iter().any(|sibling| sibling.count().is_some()) {
             self.latest_remove = (step, self.added);
         }
     }
@@ -85,7 +85,6 @@ impl Replica {
         let deleted = self.versions.create_and_reset(first, delete_at(step, supersedes), WallTime(0));
         let (dot, created) = deleted.expect("a delete never fails");
         assert_eq!(self.versions.join(created.delta()), created.versions);
-        self.versions = created.versions;
         if let Some(reader) = reader {
             self.replaced.extend(reader.sets.union(&reader.replaced).cloned());
             self.is_count_unknown = true;
@@ -93,6 +92,7 @@ impl Replica {
             self.replaced.extend(self.sets.iter().cloned());
             self.remove_counter(step);
         }
+        self.versions = created.versions;
         dot
     }
 

@@ -4,6 +4,7 @@
 //! also creates a *receipt*: a tombstone with the patch's operation id, which the next patch replaces. The id cannot be
 //! on the fields, because a write that replaces one version of an operation replaces them all.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -29,7 +30,7 @@ pub struct PatchWrite<'a> {
     pub later: Range<WallTime>,
     /// What has expired by this time is removed first.
     pub expired_by: WallTime,
-    /// The counters that were removed by this time are forgotten.
+    /// The counters that were removed by this time are forgotten, and so are the lifetimes that had ended.
     pub forget_until: WallTime,
     /// Before version 4, a TTL applies to each field that the patch sets, and a removed counter leaves no marker.
     pub version: ClusterVersion,
@@ -87,27 +88,29 @@ impl VersionSet {
         let lifetime_end = patch.lifetime_end();
         let PatchWrite { patch, mut write, later, expired_by, forget_until, version: formats } = patch;
         let written_at = write.written_at;
-        let field_expiry = write.expires_at.take().filter(|_| lifetime_end.is_none());
+        let field_expiry = if lifetime_end.is_none() { write.expires_at } else { None };
+        write.expires_at = None;
         let target = |change| Target { change, counter: Counter::default(), written_at, kept: 0 };
         let mut targets = BTreeMap::from_iter(patch.changes.iter().map(|(name, change)| (name, target(change))));
 
         let expired_at = Expiries::of(&self.versions).passed_by(expired_by);
-        let is_expired = |version: &&Version| version.dot != Dot::NONE && version.is_field_before(expired_at);
-        let expired_counters = resets::reset_all(self.versions.iter().filter(is_expired), expired_at, written_at)?;
+        let unexpired = self.without_expired_fields(expired_at, written_at)?;
         let mut versions: SmallVec<[Version; 1]> = SmallVec::with_capacity(self.versions.len() + targets.len() + 2);
         let mut replaced = VersionSet { history: self.history.clone(), ..VersionSet::default() };
         let mut removed = Vec::new();
         let mut keeps_later = false;
-        for version in self.versions.iter().chain(&expired_counters) {
-            let is_replaced = match version.field() {
-                _ if is_expired(&version) || (!version.is_live(expired_by) && version.marker().is_none()) => true,
-                None => false,
-                Some(_) if version.lifetime().is_some() => {
+        for version in unexpired.iter() {
+            let is_replaced = match (version.field(), version.lifetime()) {
+                // A lifetime that has ended still covers the fields that this coordinator has not seen.
+                (_, Some(lifetime)) if lifetime.until <= expired_at => lifetime.until <= forget_until,
+                (_, Some(_)) => {
                     let is_later = lifetime_end.is_some() && version.is_later(&later);
                     keeps_later |= is_later;
                     lifetime_end.is_some() && !is_later
                 }
-                Some(field) => {
+                _ if !version.is_live(expired_by) && version.marker().is_none() => true,
+                (None, _) => false,
+                (Some(field), _) => {
                     targets.get_mut(&field.name).is_some_and(|target| target.replaces(version, &later, &mut removed))
                 }
             };
@@ -134,7 +137,7 @@ impl VersionSet {
             let is_counter = !matches!(target.change, FieldChange::Set(_));
             let extras = VersionExtras {
                 field: Some(Field { name: name.clone(), is_counter }),
-                expires_at: field_expiry.filter(|_| !is_counter),
+                expires_at: if is_counter { None } else { field_expiry },
                 ..VersionExtras::default()
             };
             let value = Some(target.new_value(dot, formats)?);
@@ -171,6 +174,34 @@ impl VersionSet {
             self.check_field_limits(&after, patch.is_restore)?;
         }
         Ok(AppliedPatch { receipt: dot, replicas_read, versions: after })
+    }
+
+    /// Returns the versions without the fields that were written before `expired_at`. Their counters are reset as of
+    /// that time, by markers with the timestamp `written_at`.
+    fn without_expired_fields(
+        &self,
+        expired_at: WallTime,
+        written_at: WallTime,
+    ) -> Result<Cow<'_, [Version]>, VersionLimit> {
+        if expired_at == WallTime(0) {
+            return Ok(Cow::Borrowed(&self.versions));
+        }
+        let is_kept = |version: &&Version| {
+            version.lifetime().is_some() || (version.entries().is_none() && !version.is_field_before(expired_at))
+        };
+        let mut unexpired = Vec::from_iter(self.versions.iter().filter(is_kept).cloned());
+        for versions in resets::counters(&self.versions).chunk_by(resets::is_same_field) {
+            let (expired, live) = resets::split_at_expiry(versions, expired_at);
+            // A later remove may have missed expired adds, which must not appear now.
+            let (reset, kept) = if resets::is_shown(live) { (expired, live) } else { (versions, &[][..]) };
+            if !expired.is_empty() && resets::is_shown(reset) {
+                unexpired.extend(resets::reset_all(reset.iter().copied(), expired_at, written_at)?);
+                unexpired.extend(kept.iter().copied().cloned());
+            } else {
+                unexpired.extend(versions.iter().copied().cloned());
+            }
+        }
+        Ok(Cow::Owned(unexpired))
     }
 
     /// Returns the earliest time at which the key had a field or a lifetime that has not expired at `expired_at`.
@@ -242,18 +273,19 @@ impl VersionSet {
         }
         let expired_at = expiries.passed_by(now);
         for versions in resets::counters(&self.versions).chunk_by(resets::is_same_field) {
-            let (expired, live) =
-                versions.split_at(versions.partition_point(|version| version.written_at < expired_at));
-            let Some(latest) = live.last().filter(|_| resets::is_shown(live)) else { continue };
+            let (expired, live) = resets::split_at_expiry(versions, expired_at);
+            if !resets::is_shown(live) {
+                continue;
+            }
             // The expiry is a reset, which the next patch will store.
             let mut counter = resets::merge(expired);
-            if !expired.is_empty() {
+            if resets::is_shown(expired) {
                 counter.set_count(expired_at, 0);
             }
             for entries in live.iter().filter_map(|version| version.entries()) {
                 counter.merge(entries);
             }
-            siblings.push(sibling(latest, counter.to_decimal()));
+            siblings.extend(live.last().map(|latest| sibling(latest, counter.to_decimal())));
         }
         siblings
     }

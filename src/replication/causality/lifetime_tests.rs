@@ -6,7 +6,7 @@ use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
 use super::deletion::{Deletion, GcQueue};
 use super::encoding::{decode_versions, encode_versions};
-use super::{PatchWrite, Supersedes, VersionSet, Write};
+use super::{PatchWrite, Supersedes, Version, VersionSet, Write};
 use crate::ids::ClusterVersion;
 
 struct Replica {
@@ -208,6 +208,7 @@ fn late_remove_resets_a_busy_counter_unless_it_has_been_reset_since() {
     a.patch(50, "n+1");
     a.patch_with(20, "-n", |patch| patch.later = WallTime(30)..WallTime(90));
     assert_eq!(a.get(60), "");
+    a.patch(65, "n+7");
     a.patch(70, "-n");
     a.patch(80, "n+1");
     a.patch_with(20, "-n", |patch| patch.later = WallTime(30)..WallTime(150));
@@ -225,4 +226,45 @@ fn removed_counters_are_forgotten_by_age_and_by_number() {
     a.write(2_000, Some("v"), Supersedes::All, None);
     a.patch_with(3_000, "a=1", |patch| patch.forget_until = WallTime(1_999));
     assert_eq!((a.get(3_000).as_str(), a.versions.as_slice().len()), ("=v a=1", 4));
+}
+
+#[test]
+fn field_that_the_patch_of_an_expired_key_has_missed_stays_expired() {
+    let [mut a, mut b] = replicas();
+    a.patch(10, "apples=1 until:50");
+    sync(&mut a, &mut b);
+    a.patch(20, "plums=3 n+1");
+    b.patch(60, "pears=1 until:200");
+    sync(&mut a, &mut b);
+    assert_eq!(a.get(70), "pears=1");
+    a.patch_with(80, "pears=2", |patch| patch.forget_until = WallTime(50));
+    assert_eq!(
+        (a.get(90).as_str(), a.versions.as_slice().iter().filter_map(Version::lifetime).count()),
+        ("pears=2", 1)
+    );
+}
+
+#[test]
+fn expired_add_that_a_later_remove_has_missed_does_not_appear() {
+    let [mut a, mut b] = replicas();
+    a.patch(10, "n+5");
+    sync(&mut a, &mut b);
+    a.patch(20, "n+3 until:50");
+    b.patch(60, "-n");
+    sync(&mut a, &mut b);
+    a.patch(70, "x=1");
+    assert_eq!(a.get(80), "x=1");
+}
+
+#[test]
+fn write_that_finds_a_counter_removed_does_not_override_a_concurrent_remove() {
+    let [mut a, mut b] = replicas();
+    a.patch(5, "n+5");
+    a.write(10, None, Supersedes::All, None);
+    sync(&mut a, &mut b);
+    b.patch(15, "n+3");
+    b.patch(20, "-n");
+    a.write(30, None, Supersedes::All, None);
+    sync(&mut a, &mut b);
+    assert_eq!(a.get(40), "");
 }

@@ -111,6 +111,14 @@ pub(super) fn is_same_field(left: &&Version, right: &&Version) -> bool {
     left.field() == right.field()
 }
 
+/// Splits the versions of one counter into those that were written before `expired_at`, and the others.
+pub(super) fn split_at_expiry<'a>(
+    versions: &'a [&'a Version],
+    expired_at: WallTime,
+) -> (&'a [&'a Version], &'a [&'a Version]) {
+    versions.split_at(versions.partition_point(|version| version.written_at < expired_at))
+}
+
 /// Merges the versions of one counter.
 pub(super) fn merge(versions: &[&Version]) -> Counter {
     Counter::of(versions.iter().filter_map(|version| version.entries()))
@@ -131,10 +139,14 @@ pub(super) fn reset_all<'a>(
     for versions in counters(versions).chunk_by(is_same_field) {
         let last = versions[versions.len() - 1];
         let mut counter = merge(versions);
-        counter.set_count(time, 0);
+        // A marker that is only passed on keeps its age, or a key that is often overwritten would never forget it. It
+        // must not override a concurrent remove either, which may have seen more.
+        let is_passed_on = !is_shown(versions);
+        if !is_passed_on {
+            counter.set_count(time, 0);
+        }
         let marker = Marker::RemovedCounter(counter.encode()?);
-        // A marker that is only passed on keeps its age, or a key that is often overwritten would never forget it.
-        let written_at = if is_shown(versions) { written_at } else { last.written_at };
+        let written_at = if is_passed_on { last.written_at } else { written_at };
         markers.extend(last.field().map(|field| Version::draft(field.clone(), None, Some(marker), written_at)));
     }
     Ok(markers)

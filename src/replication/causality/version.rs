@@ -71,7 +71,7 @@ pub struct Operation {
 pub struct OperationHash(pub u64);
 
 impl Version {
-    /// Returns whether the version is a tombstone, the marker that a delete leaves behind.
+    /// Returns whether the version is a tombstone, which has no value.
     pub fn is_tombstone(&self) -> bool {
         self.value.is_none()
     }

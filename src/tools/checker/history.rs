@@ -48,12 +48,19 @@ pub struct Timeline {
     /// The most by which the value of a linearizable key expires early, if that is less than `clock_error`. The default
     /// is 2 s, which holds while only a minority of the clocks is wrong.
     pub lease_error: Duration,
+    /// The time after which a key may forget a removed counter. By default, it is longer than the history.
+    pub tombstone_grace: Duration,
 }
 
 impl Default for Timeline {
     fn default() -> Timeline {
         let accuracy = Duration::from_secs(2);
-        Timeline { quiescent: BTreeSet::new(), clock_error: accuracy, lease_error: accuracy }
+        Timeline {
+            quiescent: BTreeSet::new(),
+            clock_error: accuracy,
+            lease_error: accuracy,
+            tombstone_grace: Duration::MAX,
+        }
     }
 }
 
@@ -190,9 +197,17 @@ pub struct Patch {
     pub set: BTreeMap<String, String>,
     /// The fields and counters to remove.
     pub remove: BTreeSet<String>,
-    /// The amounts to add. Each must be a power of 16 that is unique per counter, with an exponent below 15.
+    /// The amounts to add. Each must be a power of 16 or its negative, with an exponent below 15 that is unique per
+    /// counter.
     pub add: BTreeMap<String, i64>,
-    /// The time to live of the fields that are set, in milliseconds.
+    /// The time to live of the key in milliseconds, after which all fields and counters expire together.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_ttl_ms: Option<u64>,
+    /// Whether the key no longer expires.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub clear_ttl: bool,
+    /// The time to live of each field that is set, in milliseconds, as in sloop 0.3.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
 }
 
@@ -200,9 +215,10 @@ impl Patch {
     /// Number of adds that can be told apart in one counter.
     pub const MAX_ADDS: u32 = 15;
 
-    /// Returns the counter and the amount for the add with this sequence number.
+    /// Returns the counter and the amount for the add with this sequence number. Every other amount is negative.
     pub fn nth_add(sequence: u32) -> (String, i64) {
-        (format!("n{}", sequence / Patch::MAX_ADDS), 16_i64.pow(sequence % Patch::MAX_ADDS))
+        let sign = if sequence.is_multiple_of(2) { 1 } else { -1 };
+        (format!("n{}", sequence / Patch::MAX_ADDS), sign * 16_i64.pow(sequence % Patch::MAX_ADDS))
     }
 
     /// Returns the values and amounts that the patch writes.
@@ -213,8 +229,9 @@ impl Patch {
         sets.chain(self.add.iter().map(move |(name, amount)| (field(name, true), Patch::amount_as_value(*amount))))
     }
 
+    /// Returns the value that stands for an add. It has no sign, because opposite amounts would cancel each other.
     pub(crate) fn amount_as_value(amount: i64) -> Value {
-        Value::new(format!("+{amount}")).expect("a number is a valid value")
+        Value::new(format!("add of {}", amount.unsigned_abs())).expect("a number is a valid value")
     }
 }
 
@@ -277,10 +294,13 @@ impl Outcome {
         Outcome::Read { values: values.into_iter().map(|(_, value)| value).collect(), level }
     }
 
-    /// Returns the outcome of a get, in which `fingerprint` stands in for the value of a put.
+    /// Returns the outcome of a get, in which `fingerprint` stands in for each value other than a count.
     pub fn of_reply(found: &message::ReadResult, fingerprint: impl Fn(&Value) -> Value) -> Outcome {
         let values = found.siblings.iter().map(|message::Sibling { field, value, .. }| {
-            (field.clone(), if field.is_some() { value.clone() } else { fingerprint(value) })
+            (
+                field.clone(),
+                if field.as_ref().is_some_and(|field| field.is_counter) { value.clone() } else { fingerprint(value) },
+            )
         });
         Outcome::read(values.collect(), found.quorum.into())
     }
@@ -423,7 +443,7 @@ pub enum InvalidEvent {
     #[error("{0} writes the value {1:?}, which was already written to {2}")]
     DuplicateValue(OpId, Value, Key),
     /// A count would not tell whether it contains this add.
-    #[error("{0} adds {1}, but an amount must be a power of 16 from 1 to 16^14")]
+    #[error("{0} adds {1}, but an amount must be a power of 16 from 1 to 16^14, or its negative")]
     InvalidAmount(OpId, i64),
     /// A write has the context of an operation that did not return one.
     #[error("{0} has the context of {1}, which returned no context for key {2}")]
@@ -498,7 +518,8 @@ impl History {
             return Err(InvalidEvent::DuplicateValue(id, value.clone(), key));
         }
         if let Action::Patch(patch) = &action {
-            let is_power = |amount| (0..Patch::MAX_ADDS).any(|exponent| amount == 16_i64.pow(exponent));
+            let is_power =
+                |amount: i64| (0..Patch::MAX_ADDS).any(|exponent| amount.unsigned_abs() == 16_u64.pow(exponent));
             if let Some(&amount) = patch.add.values().find(|amount| !is_power(**amount)) {
                 return Err(InvalidEvent::InvalidAmount(id, amount));
             }

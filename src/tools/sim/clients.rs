@@ -434,10 +434,10 @@ fn random_changes(value: u64, adds: &mut u32, rng: &mut SimRng) -> Vec<(Arc<str>
         };
         changes.extend(names.iter().map(|&name| (name.into(), change.clone())));
     }
-    if rng.per_mille(30) {
-        let (counter, _) = sloop_checker::Patch::nth_add(adds.saturating_sub(rng.pick(&[0, 40])));
+    if rng.per_mille(100) {
+        let (counter, _) = sloop_checker::Patch::nth_add(adds.saturating_sub(rng.pick(&[1, 1, 1, 40])));
         changes.push((counter.into(), FieldChange::Remove));
-    } else if changes.is_empty() || rng.per_mille(300) {
+    } else if changes.is_empty() || rng.per_mille(600) {
         let (counter, amount) = sloop_checker::Patch::nth_add(*adds);
         *adds += 1;
         changes.push((counter.into(), FieldChange::Add(amount)));

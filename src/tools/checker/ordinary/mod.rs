@@ -20,7 +20,8 @@ use sloop_wire::limits::MIN_RETRY_AGE;
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::types::{Key, Value};
 
-use crate::history::{AchievedLevel, Action, OpId, Operation, Outcome, Replaces, Timeline, Timestamp};
+use crate::fields::{Counter, Lifetimes};
+use crate::history::{AchievedLevel, Action, OpId, Operation, Outcome, Patch, Replaces, Timeline, Timestamp};
 use crate::violation::{Violation, ViolationKind};
 
 /// Maximum drift between two clocks, as a fraction 1/n of the elapsed time. A staleness bound is extended by this much.
@@ -32,23 +33,32 @@ const MAX_MISSING_VALUES: usize = 20;
 /// Number of a value's last reads that are searched for proof that it has survived a write.
 const MAX_SURVIVAL_READS: usize = 64;
 
-/// A put or delete that may have taken effect.
-struct Write<'a> {
-    operation: &'a Operation,
-    /// `None` for a delete.
+/// What else affects the values, if they are those of one field of a key.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct FieldRules<'a> {
+    /// The TTLs of the key.
+    pub lifetimes: Option<&'a Lifetimes<'a>>,
+    /// The counter, if the values are its adds.
+    pub counter: Option<&'a Counter<'a>>,
+}
+
+/// A put, delete or patch that may have taken effect.
+pub(crate) struct Write<'a> {
+    pub operation: &'a Operation,
+    /// `None` for a delete or a patch.
     value: Option<&'a Value>,
-    replaces: Replaces,
+    pub replaces: Replaces,
     level: AchievedLevel,
     /// [`Timestamp::NEVER`] if the outcome is unknown.
-    acknowledged_at: Timestamp,
+    pub acknowledged_at: Timestamp,
     /// Whether the write is known to have been sent only once. Otherwise its value can return as a sibling.
-    ran_once: bool,
+    pub ran_once: bool,
     /// The time from which no attempt is running any more.
-    settled_at: Timestamp,
+    pub settled_at: Timestamp,
     /// A blind write replaces nothing that began after this time.
-    cutoff: Timestamp,
-    /// The earliest and the latest time at which the value expires.
-    expiry: (Timestamp, Timestamp),
+    pub cutoff: Timestamp,
+    /// The earliest and the latest time at which the value expires or, for a patch, the key.
+    pub expiry: (Timestamp, Timestamp),
     /// The writes whose client had seen this one, each with the operation in which it did.
     seen_by: Vec<(usize, &'a Operation)>,
     /// The reads that have returned the value.
@@ -67,6 +77,7 @@ struct Read<'a> {
 struct KeyHistory<'a> {
     key: &'a Key,
     timeline: &'a Timeline,
+    rules: FieldRules<'a>,
     writes: Vec<Write<'a>>,
     /// The blind writes, each with the position in this list of the last one before it that has a later cutoff.
     blind_writes: Vec<(usize, Option<usize>)>,
@@ -76,11 +87,18 @@ struct KeyHistory<'a> {
     listings: Vec<Read<'a>>,
 }
 
-pub(crate) fn check(key: &Key, operations: &[Operation], timeline: &Timeline) -> Vec<Violation> {
+pub(crate) fn check(key: &Key, operations: &[Operation], timeline: &Timeline, rules: FieldRules<'_>) -> Vec<Violation> {
     let mut operations: Vec<&Operation> = operations.iter().collect();
     operations.sort_by_key(|operation| operation.start);
-    let writes = operations.iter().filter_map(|operation| Write::new(operation, timeline)).collect();
-    let mut history = KeyHistory { key, timeline, writes, blind_writes: vec![], reads: vec![], listings: vec![] };
+    let mut writes = Vec::from_iter(operations.iter().filter_map(|operation| Write::new(operation, timeline)));
+    if rules.counter.is_some() {
+        // A late remove cannot tell the adds apart, so it does not keep the later ones.
+        for write in &mut writes {
+            write.cutoff = write.settled_at;
+        }
+    }
+    let mut history =
+        KeyHistory { key, timeline, rules, writes, blind_writes: vec![], reads: vec![], listings: vec![] };
     let mut violations = history.add_reads(&operations);
     history.link_writes();
     violations.extend(history.writes.iter().filter_map(|write| write.check_quorum(key)));
@@ -93,9 +111,12 @@ pub(crate) fn check(key: &Key, operations: &[Operation], timeline: &Timeline) ->
 }
 
 impl<'a> Write<'a> {
-    fn new(operation: &'a Operation, timeline: &Timeline) -> Option<Write<'a>> {
-        let Operation { action: Action::Write { value, replaces, ttl_ms }, start, end, .. } = operation else {
-            return None;
+    pub(crate) fn new(operation: &'a Operation, timeline: &Timeline) -> Option<Write<'a>> {
+        let Operation { action, start, end, .. } = operation;
+        let (value, replaces, ttl_ms) = match action {
+            Action::Write { value, replaces, ttl_ms } => (value.as_ref(), *replaces, *ttl_ms),
+            Action::Patch(patch) => (None, Replaces::Current, patch.key_ttl_ms),
+            _ => return None,
         };
         let (level, acknowledged_at, ran_once) = match operation.outcome {
             Outcome::Written { level, retried } => (level, *end, !retried),
@@ -110,8 +131,8 @@ impl<'a> Write<'a> {
         };
         Some(Write {
             operation,
-            value: value.as_ref(),
-            replaces: *replaces,
+            value,
+            replaces,
             level,
             acknowledged_at,
             ran_once,
@@ -121,6 +142,42 @@ impl<'a> Write<'a> {
             seen_by: vec![],
             returned_by: vec![],
         })
+    }
+
+    pub(crate) fn patch(&self) -> Option<&'a Patch> {
+        if let Action::Patch(patch) = &self.operation.action { Some(patch) } else { None }
+    }
+
+    /// Returns whether the reply says that a blind write has replaced all that it overlaps.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.level.n > 0 && !self.level.degraded
+    }
+
+    /// Returns whether only a replica can have coordinated the write. A fallback lacks the key's earlier writes, even
+    /// after quiescence.
+    pub(crate) fn ran_on_replica(&self) -> bool {
+        self.ran_once && self.level.n > 0 && self.level.fallbacks == 0
+    }
+
+    /// Returns whether a read, or every attempt of a write, must have seen an attempt of this write.
+    pub(crate) fn is_seen_by(&self, other: &Operation, timeline: &Timeline) -> bool {
+        if self.acknowledged_at >= other.start {
+            return false;
+        }
+        let is_blind = matches!(other.action, Action::Patch(_) | Action::Write { replaces: Replaces::Current, .. });
+        let overlaps = match other.outcome {
+            Outcome::Read { level, .. } | Outcome::Fields { level, .. } | Outcome::Listed { level, .. } => {
+                self.overlaps(other, level)
+            }
+            Outcome::Written { level, retried: false } => is_blind && !level.degraded && self.overlaps(other, level),
+            _ => false,
+        };
+        overlaps || timeline.quiescence_after(self.acknowledged_at) < other.start
+    }
+
+    /// Returns whether `other` must have seen all attempts of this write that ever take effect.
+    pub(crate) fn precedes(&self, other: &Operation, timeline: &Timeline) -> bool {
+        if self.ran_once { self.is_seen_by(other, timeline) } else { self.settled_at < other.start }
     }
 
     fn check_quorum(&self, key: &Key) -> Option<Violation> {
@@ -285,7 +342,8 @@ impl<'a> KeyHistory<'a> {
 
     /// Returns whether some read proves that the write at `index` has not replaced `write`.
     fn has_survived(&self, write: &Write<'_>, index: usize) -> bool {
-        write.ran_once
+        self.rules.counter.is_none()
+            && write.ran_once
             && self.writes[index].ran_once
             && write
                 .returned_by
@@ -326,10 +384,19 @@ impl<'a> KeyHistory<'a> {
         false
     }
 
+    fn may_have_expired_with_key(&self, written_at: Timestamp, read: &Read<'_>) -> bool {
+        self.rules.lifetimes.is_some_and(|lifetimes| lifetimes.may_have_expired(written_at, read.operation))
+    }
+
     /// Returns whether `read` explains the write at `index`.
     fn explains(&self, read: &Read<'_>, index: usize) -> bool {
         let (start, end) = (self.writes[index].operation.start, read.operation.end);
-        let is_goal = |i: usize| read.returned.contains(&i) || self.writes[i].may_be_invisible(end);
+        let is_goal = |i: usize| {
+            let write = &self.writes[i];
+            read.returned.contains(&i)
+                || write.may_be_invisible(end)
+                || self.may_have_expired_with_key(write.operation.start, read)
+        };
         // A chain of replacements leads back in time only through a write with several attempts.
         let may_run_again =
             |other: &Write<'_>| !other.ran_once && other.operation.start <= end && other.settled_at >= start;
@@ -403,8 +470,8 @@ impl<'a> KeyHistory<'a> {
         let started = &self.blind_writes[..self.count_blind_writes(read.operation.end)];
         let later = started.iter().skip(self.count_blind_writes(write.settled_at));
         let blind = later.map(|(i, _)| *i).filter(|i| {
-            let Write { operation, level, .. } = self.writes[*i];
-            level.n > 0 && !level.degraded && self.must_see(operation, level, write)
+            let replacer = &self.writes[*i];
+            replacer.is_complete() && self.must_see(replacer.operation, replacer.level, write)
         });
         for i in readers.map(|(i, _)| *i).chain(blind) {
             let replacer = &self.writes[i];
@@ -415,6 +482,13 @@ impl<'a> KeyHistory<'a> {
             } else {
                 continue;
             };
+            // An expiry is one more reset, which may win over the replacer.
+            if let Some(counter) = self.rules.counter
+                && (counter.may_count_again(write, replacer, read.operation)
+                    || self.may_have_expired_with_key(replacer.operation.start, read))
+            {
+                continue;
+            }
             let message = format!("returns {value:?}, which {} had replaced", replacer.operation.id);
             return Some(Violation::new(
                 self.key,

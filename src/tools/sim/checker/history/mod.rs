@@ -64,8 +64,8 @@ pub(super) struct Exchange<'a> {
 }
 
 impl History {
-    pub(super) fn new(ring: Ring, clock_error: Duration) -> History {
-        let timeline = Timeline { clock_error, ..Timeline::default() };
+    pub(super) fn new(ring: Ring, clock_error: Duration, tombstone_grace: Duration) -> History {
+        let timeline = Timeline { clock_error, tombstone_grace, ..Timeline::default() };
         History {
             timeline,
             must_succeed: false,
@@ -275,7 +275,7 @@ fn describe_patch(patch: &Patch, ttl_ms: Option<u64>) -> checker::Patch {
     for (name, change) in &patch.changes {
         let name = name.to_string();
         match change {
-            FieldChange::Set(value) => _ = described.set.insert(name, text(value)),
+            FieldChange::Set(value) => _ = described.set.insert(name, text(&fingerprint(value))),
             FieldChange::Remove => _ = described.remove.insert(name),
             FieldChange::Add(amount) | FieldChange::SetCount(amount) => _ = described.add.insert(name, *amount),
         }

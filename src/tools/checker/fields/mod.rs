@@ -1,15 +1,20 @@
 //! Checks a key with fields, by checking each field as an ordinary key.
 //!
-//! For a field, a set is a blind put, and a remove is a blind delete. The adds to a counter are distinct powers of 16,
-//! so the digits of a count tell which adds it contains, and how often. Each add is then a put of a sibling.
+//! For a field, a set is a blind put, and a remove is a blind delete. For a counter, each add is a put of a sibling.
+//! [`Counter`] and [`Lifetimes`] add the rules that ordinary keys do not have.
+
+mod counter;
+mod lifetimes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sloop_wire::message::{Field, parse_integer};
+use sloop_wire::message::Field;
 use sloop_wire::types::{Key, Value};
 
+pub(crate) use self::counter::Counter;
+pub(crate) use self::lifetimes::Lifetimes;
 use crate::history::{Action, OpId, Operation, Outcome, Patch, Replaces, Timeline};
-use crate::ordinary;
+use crate::ordinary::{self, FieldRules, Write};
 use crate::violation::{Violation, ViolationKind};
 
 pub(crate) fn check(key: &Key, operations: &[Operation], timeline: &Timeline) -> Vec<Violation> {
@@ -22,8 +27,16 @@ pub(crate) fn check(key: &Key, operations: &[Operation], timeline: &Timeline) ->
     }
     let originals = BTreeMap::from_iter(operations.iter().map(|operation| (operation.id, operation)));
     let mut violations = check_atomicity(key, operations);
+    let mut writes = Vec::from_iter(operations.iter().filter_map(|operation| Write::new(operation, timeline)));
+    writes.sort_by_key(|write| write.operation.start);
+    let lifetimes = Lifetimes::new(&writes, operations, timeline);
+    violations.extend(operations.iter().filter_map(|read| lifetimes.check(key, read)));
     for field in fields {
-        for mut violation in ordinary::check(key, &project(field.as_ref(), operations), timeline) {
+        let counter = field.as_ref().filter(|field| field.is_counter);
+        let counter = counter.map(|field| Counter::new(&field.name, &writes, &originals, &lifetimes, timeline));
+        let rules = FieldRules { lifetimes: field.is_some().then_some(&lifetimes), counter: counter.as_ref() };
+        for mut violation in ordinary::check(key, &project(field.as_ref(), rules.counter, operations), timeline, rules)
+        {
             if let Some(Field { name, is_counter }) = &field {
                 violation.message += &format!(", in the {} {name:?}", if *is_counter { "counter" } else { "field" });
             }
@@ -42,8 +55,8 @@ fn patches(operations: &[Operation]) -> impl Iterator<Item = (&Operation, &Patch
 }
 
 /// Returns the history of one field or, for `None`, of the values of puts.
-fn project(field: Option<&Field>, operations: &[Operation]) -> Vec<Operation> {
-    let is_counter = field.is_some_and(|field| field.is_counter);
+fn project(field: Option<&Field>, counter: Option<&Counter<'_>>, operations: &[Operation]) -> Vec<Operation> {
+    let is_counter = counter.is_some();
     let written_by = |patch: &Patch| patch.writes().find(|(other, _)| Some(other) == field).map(|(_, value)| value);
     let patch_ids = BTreeSet::from_iter(patches(operations).map(|(operation, _)| operation.id));
     let resent = patches(operations)
@@ -67,15 +80,13 @@ fn project(field: Option<&Field>, operations: &[Operation]) -> Vec<Operation> {
             action => action.clone(),
         };
         let outcome = match &operation.outcome {
-            // A concurrent add can undo the removal of a counter.
-            Outcome::Written { .. } if is_counter && matches!(action, Action::Write { value: None, .. }) => {
-                Outcome::Unknown
-            }
             Outcome::Read { level, .. } if field.is_some() => Outcome::Read { values: vec![], level: *level },
             Outcome::Fields { values, level } => {
                 let values = values.iter().filter(|(other, _)| other.as_ref() == field).map(|(_, value)| value);
-                let mut values: Vec<Value> =
-                    if is_counter { values.flat_map(adds_in).collect() } else { values.cloned().collect() };
+                let mut values: Vec<Value> = match counter {
+                    Some(counter) => values.flat_map(|count| counter.adds_in(count, operation)).collect(),
+                    None => values.cloned().collect(),
+                };
                 values.sort();
                 values.dedup_by(|left, right| left == right && resent.contains(left));
                 Outcome::Read { values, level: *level }
@@ -87,13 +98,6 @@ fn project(field: Option<&Field>, operations: &[Operation]) -> Vec<Operation> {
         Some(Operation { action, outcome, options: operation.options.clone(), ..*operation })
     };
     operations.iter().filter_map(project).collect()
-}
-
-/// Splits a count into its amounts. Anything else is returned as it is, and no client has written that.
-fn adds_in(count: &Value) -> Vec<Value> {
-    let Some(number @ 1..) = parse_integer(count.as_bytes()) else { return vec![count.clone()] };
-    let digits = (0..=Patch::MAX_ADDS).map(|index| 16_i64.pow(index)).map(|amount| (amount, number / amount % 16));
-    digits.flat_map(|(amount, times)| vec![Patch::amount_as_value(amount); times as usize]).collect()
 }
 
 /// Checks that fields which are always set and removed together are read together.
@@ -157,5 +161,59 @@ mod tests {
         assert_eq!(verdict(false, &[a, b, ("field", "c", "1"), count("17")]), ["resurrected"]);
         assert_eq!(verdict(false, &[a, ("field", "b", "2"), count("17")]), ["fractured-read"]);
         assert_eq!(verdict(false, &[]), ["missed-write"; 4]);
+    }
+
+    /// Checks patches, each with its start and end in seconds, and a get at `read_at` that returns this count of `n`.
+    fn count_verdict(patches: &[(u64, u64, &str)], read_at: u64, count: i64) -> Vec<&'static str> {
+        let mut text = jsonl::header() + "\n";
+        let mut record = |number: usize, start: u64, end: u64, request: &str, reply: &str| {
+            let (start, end, level) = (start * 1_000_000, end * 1_000_000, r#"{"n":3,"quorum":2,"replicas":2}"#);
+            text += &format!("{{\"at\":{start},\"op\":[1,{number}],\"key\":\"k\",{request}}}\n");
+            text += &format!("{{\"at\":{end},\"op\":[1,{number}],\"level\":{level},{reply}}}\n");
+        };
+        for (i, (start, end, patch)) in patches.iter().enumerate() {
+            record(i, *start, *end, &format!(r#""begin":"patch","patch":{{{patch}}}"#), r#""end":"written""#);
+        }
+        let version = if count == 0 { String::new() } else { format!(r#"{{"counter":"n","value":"{count}"}}"#) };
+        record(
+            patches.len(),
+            read_at,
+            read_at,
+            r#""begin":"read""#,
+            &format!(r#""end":"read","versions":[{version}]"#),
+        );
+        let history = jsonl::read("test", text.as_bytes()).unwrap();
+        crate::check(&history).iter().map(|violation| violation.kind.name()).collect()
+    }
+
+    #[test]
+    fn count_is_the_sum_of_the_adds_that_the_latest_remove_had_not_seen() {
+        let remove = r#""remove":["n"]"#;
+        let mut patches = vec![
+            (1, 2, r#""add":{"n":256}"#),
+            (3, 4, r#""add":{"n":-16}"#),
+            (5, 8, r#""add":{"n":1}"#),
+            (6, 7, remove),
+        ];
+        assert_eq!([0, 1].map(|count| count_verdict(&patches, 20, count)), [[""; 0]; 2]);
+        assert_eq!(count_verdict(&patches, 20, 241), ["resurrected"; 2]);
+        assert_eq!(count_verdict(&patches, 20, -15), ["resurrected"]);
+        assert_eq!(count_verdict(&patches, 20, 17), ["phantom-value"]);
+        patches.push((3, 9, remove));
+        assert_eq!(count_verdict(&patches, 20, -15), [""; 0], "the other remove may have won");
+        assert_eq!(count_verdict(&patches, 20, 257), ["resurrected"], "both have seen the first add");
+    }
+
+    #[test]
+    fn counter_expires_with_its_key() {
+        let verdicts = |later: &str, read_at| {
+            let patches = [(1, 2, r#""add":{"n":1}"#), (3, 4, r#""keyTtlMs":20000"#), (10, 11, later)];
+            [0, 1].map(|count| count_verdict(&patches, read_at, count).concat())
+        };
+        let (alive, expired) = (["missed-write", ""], ["", "expired"]);
+        assert_eq!([15, 30].map(|at| verdicts(r#""set":{}"#, at)), [alive, expired]);
+        assert_eq!([27, 40].map(|at| verdicts(r#""keyTtlMs":20000"#, at)), [alive, expired]);
+        assert_eq!(verdicts(r#""keyTtlMs":5000"#, 19), expired);
+        assert_eq!(verdicts(r#""clearTtl":true"#, 40), alive);
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sloop_wire::message::{
-    Delete, Expiry, FieldChange, Get, Outcome, Patch, Put, ReadResult, Reply, Request, RequestOptions, SendTime,
-    WriteMode, WriteResult,
+    Delete, Expiry, FieldChange, Get, Outcome, Patch, PatchTtl, Put, ReadResult, Reply, Request, RequestOptions,
+    SendTime, WriteMode, WriteResult,
 };
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::Ring;
@@ -32,6 +32,10 @@ const MAX_RETRYABLE: usize = 8;
 
 /// Maximum length of a period without requests. It outlasts leases, sync proofs and the shortest grace periods.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(5);
+
+/// Number of large fields, and the size of each. Together they exceed 32 KiB.
+const LARGE_FIELDS: usize = 24;
+const LARGE_FIELD_BYTES: usize = 1_500;
 
 pub(super) struct Clients {
     clients: Vec<Client>,
@@ -364,22 +368,16 @@ impl Clients {
 
     fn write_request(&mut self, client: usize, key: Key, mode: WriteMode, env: &mut Env) -> Request {
         self.last_value += 1;
-        let retryable = &mut self.clients[client].retryable;
         let has_id = env.rng.per_mille(400);
         let mut operation = has_id.then(|| OperationId::new(format!("o{}", self.last_value)).expect("a short id"));
         if env.rng.per_mille(10) {
             // Reuse an operation id for a different write or key.
+            let retryable = &self.clients[client].retryable;
             operation = retryable.iter().find_map(|retryable| retryable.operation().cloned()).or(operation);
         }
         let options = random_options(env, true);
         let request = if env.config.patches > 0 && env.rng.per_mille(env.config.patches) {
-            let adds = self.adds.entry(key.clone()).or_default();
-            let mut patch =
-                Patch { operation, options, ..Patch::new(key, random_changes(self.last_value, adds, &mut env.rng)) };
-            if matches!(patch.changes[0].1, FieldChange::Set(_)) && env.rng.per_mille(env.config.expiring) {
-                patch.options.expiry = Some(Expiry::After(env.rng.pick(&env.config.ttls_ms)));
-            }
-            Request::Patch(patch)
+            self.random_patch(Patch { operation, options, ..Patch::new(key, vec![]) }, env)
         } else if env.rng.per_mille(env.config.deletes) {
             // Only a put can add a sibling.
             let mode = if mode == WriteMode::Sibling { WriteMode::Blind } else { mode };
@@ -395,10 +393,37 @@ impl Clients {
             Request::Put(Put { key, value, mode, operation, options: RequestOptions { expiry, ..options } })
         };
         if has_id {
+            let retryable = &mut self.clients[client].retryable;
             retryable.push_front(request.clone());
             retryable.truncate(MAX_RETRYABLE);
         }
         request
+    }
+
+    /// Fills an empty patch with changes, a new TTL for its key, or both.
+    fn random_patch(&mut self, mut patch: Patch, env: &mut Env) -> Request {
+        let changes_ttl = env.rng.per_mille(env.config.expiring / 3);
+        if !changes_ttl || env.rng.per_mille(750) {
+            let adds = self.adds.entry(patch.key.clone()).or_default();
+            patch.changes = random_changes(self.last_value, adds, &mut env.rng);
+            if env.config.has_large_fields && env.rng.per_mille(100) {
+                let value = format!("{:.<LARGE_FIELD_BYTES$}", self.last_value);
+                let set = FieldChange::Set(Value::new(value).expect("a small value"));
+                let change = if env.rng.per_mille(150) { FieldChange::Remove } else { set };
+                patch.changes.extend((0..LARGE_FIELDS).map(|i| (format!("large{i}").into(), change.clone())));
+            }
+        }
+        if changes_ttl {
+            patch.ttl = match (env.rng.below(10), patch.changes.first()) {
+                (0, _) => PatchTtl::Clear,
+                (1, Some((_, FieldChange::Set(_)))) => PatchTtl::PerField,
+                _ => PatchTtl::Key,
+            };
+            if patch.ttl != PatchTtl::Clear {
+                patch.options.expiry = Some(Expiry::After(env.rng.pick(&env.config.ttls_ms)));
+            }
+        }
+        Request::Patch(patch)
     }
 
     fn random_mode(&self, client: usize, key: &Key, env: &mut Env) -> WriteMode {
@@ -446,7 +471,7 @@ fn random_changes(value: u64, adds: &mut u32, rng: &mut SimRng) -> Vec<(Arc<str>
 }
 
 fn random_value_size(env: &mut Env) -> u64 {
-    if env.config.regions.is_some_and(|regions| env.rng.per_mille(regions.large_values)) {
+    if (env.config.regions.is_some() || env.config.has_large_fields) && env.rng.per_mille(env.config.large_values()) {
         LARGE_VALUE_BYTES
     } else if env.rng.per_mille(20) {
         3_000

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sloop_replication::quorum::Quorums;
 use sloop_replication::ring::{Layout, View};
-use sloop_wire::message::{Delete, FieldChange, Get, ListKeys, Patch, Put, Request, RequestOptions, WriteMode};
+use sloop_wire::message::{Delete, Expiry, FieldChange, Get, ListKeys, Patch, Put, Request, RequestOptions, WriteMode};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::types::NodeId;
 
@@ -90,6 +90,9 @@ pub(super) fn random_request(world: &mut World, client: usize, timeout: Duration
                 6 => ("a".into(), FieldChange::Set(value)),
                 _ => (String::from_utf8_lossy(value.as_bytes()).into(), FieldChange::Add(1)),
             };
+            if env.config.has_correct_clocks() && env.rng.per_mille(env.config.expiring / 3) {
+                options.expiry = Some(Expiry::After(env.rng.pick(&env.config.ttls_ms)));
+            }
             Request::Patch(Patch { options, ..Patch::new(key, vec![change]) })
         }
         _ => Request::Put(Put { key, value, mode, operation: None, options }),

@@ -232,9 +232,11 @@ pub(crate) struct RunConfig {
     pub has_slow_nodes: bool,
     /// Patches per thousand writes.
     pub patches: u64,
+    /// Whether keys have so many and such large fields that they exceed 32 KiB.
+    pub has_large_fields: bool,
     /// Deletes per thousand other writes.
     pub deletes: u64,
-    /// Puts with a TTL, per thousand puts.
+    /// Puts with a TTL, per thousand puts. A third as many patches change the TTL of their key.
     pub expiring: u64,
     /// The TTLs of ordinary keys, in milliseconds.
     pub ttls_ms: [u64; 4],
@@ -309,6 +311,7 @@ impl RunConfig {
             has_backlog: false,
             has_slow_nodes: false,
             patches: 0,
+            has_large_fields: false,
             deletes: rng.pick(&[50, 150, 400]),
             expiring: rng.pick(&[0, 100, 300]),
             ttls_ms: [1_000, 3_000, 8_000, 1_800_000],
@@ -394,8 +397,20 @@ impl RunConfig {
                 self.linearizable = 0;
                 self.draw_faults(rng);
                 self.maybe_hasten_collection(rng);
+                if rng.per_mille(150) {
+                    self.enlarge_fields();
+                }
             }
         }
+    }
+
+    /// Gives a few keys large fields. The write queue stays small, so that patches have to wait for the store.
+    fn enlarge_fields(&mut self) {
+        self.has_large_fields = true;
+        self.keys = self.keys.min(4);
+        self.calls /= 2;
+        self.background_rate = 1_024 * 1_024;
+        self.store = StoreSizes { max_queue_bytes: self.store.max_queue_bytes, ..self.store.for_large_values() };
     }
 
     fn draw_faults(&mut self, rng: &mut SimRng) {
@@ -542,6 +557,11 @@ impl RunConfig {
         self.store =
             StoreSizes { cache_bytes: 512, flush_age: Duration::from_millis(300), ..self.store.for_large_values() };
         self.fault_mix = FaultMix::default();
+    }
+
+    /// Returns how many of a thousand puts have a large value.
+    pub(crate) fn large_values(&self) -> u64 {
+        if self.has_large_fields { 200 } else { self.regions.map_or(0, |regions| regions.large_values) }
     }
 
     /// Returns the longest round trip between two regions, or zero on one site.

@@ -36,7 +36,14 @@ pub(super) fn request(request: &Request) -> String {
             format!("delete {}{mode}{}{}", delete.key, operation_id(request), options(delete.options))
         }
         Request::Patch(patch) => {
-            format!("patch {} {:?}{}{}", patch.key, patch.changes, operation_id(request), options(patch.options))
+            format!(
+                "patch {} {:?} {:?}{}{}",
+                patch.key,
+                patch.changes,
+                patch.ttl,
+                operation_id(request),
+                options(patch.options)
+            )
         }
         Request::Edit(edit) => {
             let change = match &edit.change {

@@ -10,7 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use sloop_checker::{self as checker, Action, OpId, Operation, Options, Replaces, Timeline, Timestamp};
 use sloop_wire::message::{
-    FieldChange, ListKeys, Outcome, Page, Patch, ReadResult, Reply, Request, ServerError, WriteMode, WriteResult,
+    FieldChange, ListKeys, Outcome, Page, Patch, PatchTtl, ReadResult, Reply, Request, ServerError, WriteMode,
+    WriteResult,
 };
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Instant, Key, OperationId, Value};
@@ -271,7 +272,12 @@ fn begin(caller: CallId, now: Instant, action: Action) -> Operation {
 }
 
 fn describe_patch(patch: &Patch, ttl_ms: Option<u64>) -> checker::Patch {
-    let mut described = checker::Patch { ttl_ms, ..checker::Patch::default() };
+    let mut described = checker::Patch::default();
+    match patch.ttl {
+        PatchTtl::Key => described.key_ttl_ms = ttl_ms,
+        PatchTtl::Clear => described.clear_ttl = true,
+        PatchTtl::PerField => described.ttl_ms = ttl_ms,
+    }
     for (name, change) in &patch.changes {
         let name = name.to_string();
         match change {

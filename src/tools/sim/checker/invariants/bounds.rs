@@ -1,10 +1,12 @@
 //! Resource bounds: a shard's tables and queues stay within their size limits, and a request is forwarded at most once.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sloop_replication::io::Mutation;
 use sloop_replication::peer::PeerRequest;
 use sloop_replication::shard::Shard;
-use sloop_store::{Engine, EngineStats};
+use sloop_store::EngineStats;
 use sloop_wire::message::Request;
 use sloop_wire::timeouts::STRAGGLER_TIMEOUT;
 use sloop_wire::types::Key;
@@ -28,12 +30,26 @@ const MAX_LATENESS: Duration = Duration::from_millis(100);
 pub(super) struct Bounds {
     /// Requests that have timed out at the client. The node may still be processing them.
     timed_out: Vec<(NodeIndex, Request)>,
+    /// In a run with large fields, the bytes from peers that a node has logged at each instant, and their maximum.
+    bursts: BTreeMap<(NodeIndex, Instant), u64>,
+    largest_burst: u64,
 }
 
 impl Invariant for Bounds {
-    fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
-            Observation::Tick { node, shard, engine, .. } => check(model, *node, shard, engine),
+            Observation::Tick { node, shard, engine, .. } => {
+                check(model, *node, shard)?;
+                check_memory(model, *node, engine.stats(), self.largest_burst)
+            }
+            Observation::Appended { node, append, is_new: false, .. } if model.config.has_large_fields => {
+                if let Mutation::Merge { incoming, .. } = &append.mutation {
+                    let burst = self.bursts.entry((*node, now)).or_default();
+                    *burst += incoming.bytes() as u64;
+                    self.largest_burst = self.largest_burst.max(*burst);
+                }
+                Ok(())
+            }
             // A node forwards only requests that came directly from a client.
             // A replica that has been outbid also passes on those for linearizable keys.
             Observation::PeerRequest { node, request: PeerRequest::Forward(request), .. }
@@ -56,27 +72,29 @@ impl Invariant for Bounds {
     }
 }
 
-fn check(model: &Model, node: NodeIndex, shard: &Shard, engine: &Engine) -> CheckResult {
+fn check(model: &Model, node: NodeIndex, shard: &Shard) -> CheckResult {
     if shard.has_stragglers_older_than(STRAGGLER_TIMEOUT + MAX_LATENESS) {
         return fail(format!("n{node} is still waiting for unresponsive replicas of an acknowledged write"));
     }
     let (config, in_flight) = (&model.config, shard.table_entries());
     let keys = usize::try_from(config.keys).expect("a few keys");
     let sources = config.clients + keys + usize::from(config.partitions);
-    let has_large_values = config.regions.is_some_and(|regions| regions.large_values > 0);
-    let write_bytes = WRITE_BYTES + if has_large_values { LARGE_VALUE_BYTES as usize } else { 0 };
+    let write_bytes = WRITE_BYTES + if config.large_values() > 0 { LARGE_VALUE_BYTES as usize } else { 0 };
     let values: usize = model.calls.values().map(|call| call.request.value_bytes()).sum();
     if in_flight > IN_FLIGHT_LIMIT_FACTOR * sources + values + write_bytes * config.clients {
         return fail(format!("n{node} has {in_flight} entries in flight"));
     }
-    check_memory(model, node, engine.stats())
+    Ok(())
 }
 
-fn check_memory(model: &Model, node: NodeIndex, stats: EngineStats) -> CheckResult {
+fn check_memory(model: &Model, node: NodeIndex, stats: EngineStats, largest_burst: u64) -> CheckResult {
     let EngineStats { queue_bytes, memtable_bytes, frozen_bytes, .. } = stats;
     let limits = model.config.store;
     let total_bytes = queue_bytes + memtable_bytes + frozen_bytes;
-    if queue_bytes > limits.max_queue_bytes + TOLERANCE || total_bytes > limits.max_memtable_bytes + TOLERANCE {
+    // A patch is replicated with all fields of its key. The merges that were admitted while the key was being loaded
+    // are logged at once, and a patch may follow them.
+    let tolerance = TOLERANCE + 2 * largest_burst;
+    if queue_bytes > limits.max_queue_bytes + tolerance || total_bytes > limits.max_memtable_bytes + tolerance {
         return fail(format!("n{node} uses {total_bytes} bytes of memory, {queue_bytes} of them for its write queue"));
     }
     Ok(())
@@ -134,7 +152,7 @@ mod tests {
         let sizes = fixture.model.config.store;
         let max_bytes = sizes.max_queue_bytes + TOLERANCE;
         let stats = |queue_bytes| EngineStats { queue_bytes, ..EngineStats::default() };
-        let is_within_limit = |queue_bytes| check_memory(&fixture.model, 0, stats(queue_bytes)).is_ok();
+        let is_within_limit = |queue_bytes| check_memory(&fixture.model, 0, stats(queue_bytes), 0).is_ok();
         assert!(is_within_limit(max_bytes.min(sizes.max_memtable_bytes)) && !is_within_limit(max_bytes + 1));
     }
 }

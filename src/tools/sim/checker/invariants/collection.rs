@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use sloop_replication::causality::{Version, VersionSet};
+use sloop_replication::causality::{Lifetime, Version, VersionSet};
 use sloop_replication::ids::Lsn;
 use sloop_replication::io::{Append, Mutation};
 use sloop_replication::peer::{GcStep, PeerRequest};
@@ -119,10 +119,11 @@ fn check_drops(model: &Model, node: NodeIndex, key: &Key, before: &VersionSet, a
 
 fn check_purge(model: &Model, node: NodeIndex, key: &Key, versions: &VersionSet) -> CheckResult {
     for version in versions.as_slice() {
+        let has_grace_passed = |time| has_passed(model, node, time, model.config.tombstone_grace);
         let is_due = if version.value.is_none() && version.expires_at().is_none() {
-            has_passed(model, node, version.written_at, model.config.tombstone_grace)
+            has_grace_passed(version.written_at)
         } else {
-            has_long_expired(model, node, version)
+            has_long_expired(model, node, version) || expiry_with_key(versions, version).is_some_and(has_grace_passed)
         };
         if !is_due {
             return fail_on_key(key, format!("n{node} purges {version:?} too early"));
@@ -135,12 +136,20 @@ fn check_purge(model: &Model, node: NodeIndex, key: &Key, versions: &VersionSet)
     Ok(())
 }
 
+/// Returns when a field expires with its key: at the first later end of a lifetime that no other one extends.
+pub(super) fn expiry_with_key(versions: &VersionSet, version: &Version) -> Option<WallTime> {
+    let lifetimes = || versions.as_slice().iter().filter_map(Version::lifetime);
+    let is_extended = |end: &WallTime| lifetimes().any(|other| other.since < *end && *end < other.until);
+    let ends = lifetimes().map(|lifetime| lifetime.until).filter(|end| *end != Lifetime::NEVER && !is_extended(end));
+    ends.filter(|end| version.field().is_some() && version.written_at < *end).min()
+}
+
 fn has_long_expired(model: &Model, node: NodeIndex, version: &Version) -> bool {
     version.expires_at().is_some_and(|time| has_passed(model, node, time, model.config.min_expiry_delay()))
 }
 
 /// Whether `delay` may have passed since `time`. With wrong clocks, that is for the invariant `expiry` to decide.
-fn has_passed(model: &Model, node: NodeIndex, time: WallTime, delay: Duration) -> bool {
+pub(super) fn has_passed(model: &Model, node: NodeIndex, time: WallTime, delay: Duration) -> bool {
     let age_ms = (model.nodes[node].latest_time.0 + ROUNDING_MS).saturating_sub(time.0);
     let has_correct_clocks = model.config.has_correct_clocks() && model.wrong_clocks.is_empty();
     !has_correct_clocks || Duration::from_millis(age_ms) >= delay

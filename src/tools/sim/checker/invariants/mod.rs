@@ -5,6 +5,7 @@ mod zones;
 mod hints;
 mod restart;
 mod expiry;
+mod fields;
 mod collection;
 mod holders;
 mod unique_dot;
@@ -80,6 +81,7 @@ pub(super) fn all() -> Invariants {
         ("readable", All, Box::new(restart::readable)),
         ("corruption", All, Box::new(restart::corruption)),
         ("expiry", All, Box::new(expiry::Expiry::default())),
+        ("fields", Ordinary, Box::new(fields::Fields::default())),
         ("collection", Ordinary, Box::new(collection::observe)),
         ("garbage", All, Box::new(collection::Garbage::default())),
         ("holders", All, Box::new(holders::observe)),

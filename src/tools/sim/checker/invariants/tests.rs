@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_replication::causality::VersionSet;
+use sloop_replication::causality::{Lifetime, Marker, Version, VersionExtras, VersionSet};
 use sloop_replication::io::Mutation;
 use sloop_replication::merkle::LeafDelta;
-use sloop_wire::message::{QuorumReport, Reply, WriteMode, WriteResult};
+use sloop_replication::ring::ClusterClock;
+use sloop_wire::message::{Field, QuorumReport, Reply, WriteMode, WriteResult};
 use sloop_wire::types::WallTime;
 
 use super::fixture::{Fixture, append, append_merge, dot, found, get, key, put, version, version_set, written};
@@ -99,6 +100,38 @@ fn only_garbage_may_be_removed() {
     assert!(!is_allowed(&tombstone, &purge, 9_000));
     assert!(!is_allowed(&permanent, &purge, 10_000));
     assert!(!is_allowed(&permanent, &drop, 10_000));
+}
+
+/// Returns whether a coordinator that knows the time may replace `before` by `after`.
+fn may_write(before: &[&Version], after: &[&Version]) -> bool {
+    let (mut fixture, mut fields) = (Fixture::new(3), fields::Fields::default());
+    fixture.store(0, &version_set(&[(1, 9)], before));
+    let mut view = fixture.view().clone();
+    view.clock = ClusterClock { offset_ms: Some(0), ..ClusterClock::default() };
+    let after = version_set(&[(1, 9)], after);
+    let append = &append_merge(&after, &after);
+    let appended = Observation::Appended { node: 0, append, view: &view, is_new: true };
+    fields.observe(&fixture.model, Instant(0), &appended).unwrap();
+    fields.observe(&fixture.model, Instant(0), &Observation::Durable { node: 0, append }).is_ok()
+}
+
+#[test]
+fn write_must_reset_counters_and_remove_expired_fields() {
+    let field = |counter, name: &str, value, marker: Option<Marker>| {
+        let field = Some(Field { name: name.into(), is_counter: name == "n" });
+        let extras = VersionExtras { field, marker: marker.map(Box::new), ..VersionExtras::default() };
+        Version { extras: extras.boxed(), ..version(dot(1, counter), value) }
+    };
+    let receipt = |time| Version { written_at: WallTime(time), ..version(dot(1, 9), None) };
+    let counter = field(1, "n", Some(""), None);
+    let removed = field(2, "n", None, counter.value.clone().map(Marker::RemovedCounter));
+    assert!(may_write(&[&counter], &[&removed, &receipt(0)]));
+    assert!(!may_write(&[&counter], &[&receipt(0)]));
+    assert!(!may_write(&[&removed], &[&receipt(0)]));
+
+    let lifetime = field(3, "", None, Some(Marker::Lifetime(Lifetime { since: WallTime(0), until: WallTime(50) })));
+    let (old, new) = (field(4, "a", Some("v"), None), field(5, "b", Some("v"), None));
+    assert_eq!([49, 50].map(|time| may_write(&[&lifetime, &old], &[&old, &new, &receipt(time)])), [true, false]);
 }
 
 #[test]

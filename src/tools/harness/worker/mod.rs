@@ -172,7 +172,7 @@ impl Worker {
             client: None,
             options: RequestOptions::default(),
             label: NO_LABEL,
-            fingerprint: Value::clone,
+            fingerprint: without_padding,
             rng,
             next: NextOp::default(),
             group_state: None,
@@ -255,14 +255,22 @@ impl Worker {
         Ok((written, context))
     }
 
-    /// Patches a key, without a TTL.
-    pub(crate) async fn patch(&mut self, key: &Key, changes: sloop_checker::Patch) -> Result<WriteResult> {
+    /// Patches a key. Single fields cannot have a TTL.
+    pub(crate) async fn patch(&mut self, key: &Key, mut changes: sloop_checker::Patch) -> Result<WriteResult> {
         let client = self.connect().await?;
         let patch = changes.remove.iter().fold(Patch::new(), Patch::remove);
         let patch = changes.set.iter().fold(patch, |patch, (name, value)| patch.set(name, value.clone()));
         let patch = changes.add.iter().fold(patch, |patch, (name, amount)| patch.add(name, *amount));
+        let mut request = client.patch(key, if changes.clear_ttl { patch.clear_ttl() } else { patch });
+        if let Some(ttl_ms) = changes.key_ttl_ms {
+            request = request.ttl(Duration::from_millis(ttl_ms));
+        }
+        for text in changes.set.values_mut() {
+            let value = Value::new(std::mem::take(text)).expect("the workloads set valid values");
+            *text = String::from_utf8_lossy((self.fingerprint)(&value).as_bytes()).into_owned();
+        }
         let op = self.begin(key, "put", Action::Patch(changes), self.options.write_quorum);
-        let result = client.patch(key, patch).quorum(self.options.write_quorum).deadline(self.timeout()).await;
+        let result = request.quorum(self.options.write_quorum).deadline(self.timeout()).await;
         self.end_write(&op, result)
     }
 
@@ -426,6 +434,14 @@ pub(crate) fn numbered_value(sequence: u64, bytes: usize) -> Value {
 /// Parses the sequence number of a [`numbered_value`].
 fn sequence_number(value: &[u8]) -> Option<u64> {
     u64::from_str_radix(std::str::from_utf8(value.get(..SEQUENCE_DIGITS)?).ok()?, 16).ok()
+}
+
+/// Strips the spaces with which a workload has padded a value, to keep the history small.
+fn without_padding(value: &Value) -> Value {
+    if !value.as_bytes().ends_with(b"  ") {
+        return value.clone();
+    }
+    Value::new(value.as_bytes().trim_ascii_end().to_vec()).expect("a shorter value is valid")
 }
 
 #[cfg(test)]

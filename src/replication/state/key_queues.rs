@@ -228,9 +228,10 @@ impl ShardState {
         self.load_as(load, LoadPurpose::KeyTasks(key.clone()), key, LoadMode::Complete);
     }
 
-    /// Merges versions for which no request is waiting. If the disk is full, values are left to anti-entropy.
+    /// Merges versions for which no request is waiting. If the store rejects writes, values are left to
+    /// anti-entropy, or else gets would fill the queue of a disk that is stuck.
     pub(crate) fn merge_in_background(&mut self, key: Key, versions: Arc<VersionSet>) {
-        if self.throttle.is_out_of_space && versions.with_values().next().is_some() {
+        if self.throttle.is_store_full && versions.with_values().next().is_some() {
             return;
         }
         if let Some(Cached::Hit(newest)) = self.busy_versions(&key) {

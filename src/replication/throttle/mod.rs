@@ -103,7 +103,7 @@ pub(crate) struct Throttle {
     /// Whether the target of a hint has reported being saturated since then.
     pub(crate) is_target_saturated: bool,
     /// Whether the store is rejecting writes, in which case this shard should not pull data.
-    is_store_full: bool,
+    pub(crate) is_store_full: bool,
     /// Whether the disk is full except for its reserve.
     pub(crate) is_out_of_space: bool,
     /// Whether the store rejects puts for lack of space.

@@ -119,3 +119,13 @@ fn reads_avoid_a_replica_that_has_missed_writes() {
     assert_eq!(Source::new(0).read(), [current, behind].into());
     assert_eq!(Source::new(1).read(), [current].into());
 }
+
+#[test]
+fn read_repair_spares_a_store_that_rejects_writes() {
+    for is_store_full in [false, true] {
+        let Source { mut shard, now, versions, .. } = Source::new(0);
+        shard.state.throttle.on_load_sample(now, LoadSample { is_store_full, ..FAST });
+        shard.state.merge_in_background(key("a"), versions);
+        assert_eq!(shard.state.keys.tasks(&key("a")), usize::from(!is_store_full));
+    }
+}

@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn header_matches_golden_bytes() {
-        let bytes = encode(&state());
+        assert_eq!(encode(&state())[8..10], ClusterVersion::PREVIOUS.0.to_le_bytes());
+        let bytes = envelope::encode(MAGIC, ClusterVersion::SECOND, |out| put_persisted_state(out, &state()));
         let golden = "534c4f4f50434c550200000007000000000000000000000000000000090000000000000000000000000000001000";
         assert_eq!(hex::encode(&bytes[..46]), golden);
     }

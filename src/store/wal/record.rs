@@ -541,7 +541,7 @@ mod tests {
                 assert!(length <= 10 || !(-128..128).contains(&bytes), "{bytes} takes {length}");
             }
         }
-        for head in [0x90, 0xf0] {
+        for head in [0x90, 0xe0, 0xff] {
             let invalid = [&[0; 8][..], &[head], &[0; 16]].concat();
             assert!(
                 matches!(get_leaf_delta(&mut Reader::new(&invalid)), Err(DecodeError::UnknownTag { .. })),

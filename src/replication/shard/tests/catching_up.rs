@@ -126,6 +126,6 @@ fn read_repair_spares_a_store_that_rejects_writes() {
         let Source { mut shard, now, versions, .. } = Source::new(0);
         shard.state.throttle.on_load_sample(now, LoadSample { is_store_full, ..FAST });
         shard.state.merge_in_background(key("a"), versions);
-        assert_eq!(shard.state.keys.tasks(&key("a")), usize::from(!is_store_full));
+        assert_eq!(shard.state.busy_versions(&key("a")).is_some(), !is_store_full);
     }
 }

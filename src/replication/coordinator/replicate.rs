@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::message::QuorumReport;
-use sloop_wire::timeouts::{BYPASS_DELAY, DEFAULT_HEDGE_DELAY, STRAGGLER_TIMEOUT};
+use sloop_wire::timeouts::{BYPASS_DELAY, DEFAULT_HEDGE_DELAY, PEER_REQUEST_TIMEOUT, STRAGGLER_TIMEOUT};
 use sloop_wire::types::{Instant, NodeId};
 
 use super::context::{Progress, RequestContext};
@@ -286,7 +286,7 @@ impl Replication {
             cx.set_timer(if self.routes.is_empty() { time_left } else { time_left.min(BYPASS_DELAY / 2) });
             return Progress::Pending;
         }
-        for replica in self.stalled_replicas(cx.state) {
+        for replica in self.stalled_replicas(cx.state, cx.time_left()) {
             self.send_to_fallback(cx, replica);
         }
         cx.set_timer(DEFAULT_HEDGE_DELAY);
@@ -294,9 +294,10 @@ impl Replication {
     }
 
     /// Returns the replicas that need a fallback, because they or their last fallback are unresponsive.
-    fn stalled_replicas(&self, state: &ShardState) -> Nodes {
-        if self.write.delta.is_large() {
-            // A large write may take any time, and a second copy would slow it down. If its link stalls, the RPC fails.
+    fn stalled_replicas(&self, state: &ShardState, time_left: Duration) -> Nodes {
+        if self.write.delta.is_large() && time_left > PEER_REQUEST_TIMEOUT / 2 {
+            // A large write may take any time, and a second copy would slow it down. If its link stalls, the RPC fails,
+            // but too late for a short deadline.
             self.quorum.stalled_replicas(|node| state.verdict(self.write.spec.partition, node) >= Verdict::Unreachable)
         } else {
             // A congested direct link does not delay a write that goes through a gateway.

@@ -69,6 +69,14 @@ fn large_write_to_paused_replica_fails_over() {
 }
 
 #[test]
+fn large_write_fails_over_within_a_short_deadline() {
+    let mut script = cluster(&format!("nodes=6 {THIN}"));
+    let replica = script.node("replica2");
+    script.world.cluster.pause(replica, PauseScope::Worker(CoreId(0)));
+    assert!(result(&mut script, "put k 1 kib=40 q=3 ms=1000 at replica1").contains("1 fallbacks"));
+}
+
+#[test]
 fn large_write_may_use_the_clients_deadline() {
     let mut script = cluster(THIN);
     perform(&mut script, "delay the fsyncs of replica2 by 3s");

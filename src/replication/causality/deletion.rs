@@ -44,8 +44,11 @@ impl Deletion {
             return Some(Deletion { queue: GcQueue::Expiring, time: expires_at });
         }
         let queue = if expires_at == WallTime(0) { GcQueue::Tombstones } else { GcQueue::ExpiringFields };
-        // A version whose expired value was dropped keeps its expiry.
-        let times = versions.as_slice().iter().map(|version| version.expires_at().unwrap_or(version.written_at));
+        // A version whose expired value was dropped keeps its expiry. That of a field may be later than its key's.
+        let times = versions.as_slice().iter().map(|version| match version.expires_at() {
+            Some(time) if version.is_tombstone() => time,
+            _ => version.written_at,
+        });
         Some(Deletion { queue, time: times.fold(expires_at, WallTime::max) })
     }
 }

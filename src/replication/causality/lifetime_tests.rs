@@ -268,3 +268,11 @@ fn write_that_finds_a_counter_removed_does_not_override_a_concurrent_remove() {
     sync(&mut a, &mut b);
     assert_eq!(a.get(40), "");
 }
+
+#[test]
+fn longer_ttl_of_a_field_does_not_delay_the_collection_of_its_key() {
+    let [mut a] = replicas();
+    a.patch_with(10, "apples=2 until:900", |write| write.version = ClusterVersion::THIRD);
+    a.patch(20, "until:50");
+    assert_eq!(a.deletion(), Some((GcQueue::ExpiringFields, 50)));
+}

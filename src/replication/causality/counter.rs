@@ -11,10 +11,9 @@
 //! A *reset* keeps all sums, and cancels them with an offset, of which the latest wins. The adds that it has not seen
 //! then count, even if their coordinator had copied the older sums.
 
-use std::collections::BTreeMap;
-
 use sloop_wire::message::VersionLimit;
 use sloop_wire::types::{ActorId, Dot, Value, WallTime};
+use smallvec::SmallVec;
 
 /// The entry of the latest reset, whose clock is a timestamp. No shard has this actor id.
 const OFFSET: EntryId = EntryId { actor: Dot::NONE.actor, start: 0 };
@@ -22,9 +21,9 @@ const OFFSET: EntryId = EntryId { actor: Dot::NONE.actor, start: 0 };
 /// Precedes entries that have a start. The length of the other format is always even.
 const FORMAT: u8 = 4;
 
-/// The merged versions of a counter field.
+/// The merged versions of a counter field, as entries in the order of their ids.
 #[derive(Debug, Default)]
-pub(super) struct Counter(BTreeMap<EntryId, Entry>);
+pub(super) struct Counter(SmallVec<[(EntryId, Entry); 4]>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct EntryId {
@@ -66,31 +65,40 @@ impl Counter {
 
     fn merge_entry(&mut self, numbers: [[u8; 8]; 4]) {
         let [actor, start, clock, sum] = numbers.map(u64::from_le_bytes);
-        let entry = self.0.entry(EntryId { actor: ActorId(actor), start }).or_default();
+        let entry = self.entry(EntryId { actor: ActorId(actor), start });
         *entry = Entry { clock, sum: sum.cast_signed() }.max(*entry);
+    }
+
+    /// Returns the entry with this id, which starts out as zero.
+    fn entry(&mut self, id: EntryId) -> &mut Entry {
+        let index = self.0.partition_point(|(other, _)| *other < id);
+        if self.0.get(index).is_none_or(|(other, _)| *other != id) {
+            self.0.insert(index, (id, Entry::default()));
+        }
+        &mut self.0[index].1
     }
 
     /// Adds to the newest entry of the dot's actor, or else to a new entry with this `start`.
     pub(super) fn add(&mut self, dot: Dot, start: u64, amount: i64) {
-        let newest = self.0.keys().rfind(|id| id.actor == dot.actor).copied();
-        let entry = self.0.entry(newest.unwrap_or(EntryId { actor: dot.actor, start })).or_default();
+        let newest = self.0.iter().map(|(id, _)| *id).rfind(|id| id.actor == dot.actor);
+        let entry = self.entry(newest.unwrap_or(EntryId { actor: dot.actor, start }));
         *entry = Entry { clock: dot.counter, sum: entry.sum.wrapping_add(amount) };
     }
 
     /// Resets the counter to `count`. The reset is later than all that the counter has seen, whatever its `time`.
     pub(super) fn set_count(&mut self, time: WallTime, count: i64) {
-        let previous = self.0.remove(&OFFSET).unwrap_or_default();
-        let clock = time.0.max(previous.clock.saturating_add(1));
-        self.0.insert(OFFSET, Entry { clock, sum: count.wrapping_sub(self.count()) });
+        let change = count.wrapping_sub(self.count());
+        let offset = self.entry(OFFSET);
+        *offset = Entry { clock: time.0.max(offset.clock.saturating_add(1)), sum: offset.sum.wrapping_add(change) };
     }
 
     /// Returns the time of the latest reset, or 0 if there was none.
     pub(super) fn reset_at(&self) -> WallTime {
-        WallTime(self.0.get(&OFFSET).map_or(0, |offset| offset.clock))
+        WallTime(self.0.iter().find(|(id, _)| *id == OFFSET).map_or(0, |(_, offset)| offset.clock))
     }
 
     pub(super) fn count(&self) -> i64 {
-        self.0.values().map(|entry| entry.sum).fold(0, i64::wrapping_add)
+        self.0.iter().map(|(_, entry)| entry.sum).fold(0, i64::wrapping_add)
     }
 
     /// Returns the count as clients get it, in decimal.
@@ -99,7 +107,7 @@ impl Counter {
     }
 
     pub(super) fn encode(&self) -> Result<Value, VersionLimit> {
-        let has_starts = self.0.keys().any(|id| id.start > 0);
+        let has_starts = self.0.iter().any(|(id, _)| id.start > 0);
         let mut bytes = Vec::with_capacity(1 + 32 * self.0.len());
         bytes.extend(has_starts.then_some(FORMAT));
         for (id, entry) in &self.0 {

@@ -265,14 +265,19 @@ impl VersionSet {
             expires_at: expiries.of_version(version),
         };
         let mut siblings = Vec::with_capacity(self.versions.len());
-        for (version, value) in self.visible(now).filter(|(version, _)| !version.is_counter()) {
-            siblings.push(sibling(version, value.clone()));
+        let expired_at = expiries.passed_by(now);
+        let mut counters = Vec::new();
+        for (i, version) in self.versions.iter().enumerate() {
+            if version.is_counter() {
+                counters.push(version);
+            } else if let Some(value) = self.visible_value(i, now, expired_at) {
+                siblings.push(sibling(version, value.clone()));
+            }
         }
-        if !self.has_counters() {
+        if counters.is_empty() {
             return siblings;
         }
-        let expired_at = expiries.passed_by(now);
-        for versions in resets::counters(&self.versions).chunk_by(resets::is_same_field) {
+        for versions in resets::counters(counters).chunk_by(resets::is_same_field) {
             let (expired, live) = resets::split_at_expiry(versions, expired_at);
             if !resets::is_shown(live) {
                 continue;

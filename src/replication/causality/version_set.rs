@@ -94,14 +94,21 @@ impl VersionSet {
     /// visible. All are stored until a write replaces them: if a replica kept only one, another might replace exactly
     /// that one and lose the value (docs/internals/replication.md, "How versions replace each other").
     pub fn visible(&self, now: WallTime) -> impl Iterator<Item = (&Version, &Value)> {
-        let is_first = move |i: usize| {
-            let is_duplicate = |earlier: &Version| earlier.is_live(now) && earlier.is_duplicate_of(&self.versions[i]);
-            self.versions[i].operation().is_none() || !self.versions[..i].iter().any(is_duplicate)
-        };
         let expired_at = Expiries::of(&self.versions).passed_by(now);
-        let is_live = move |version: &Version| version.is_live(now) && !version.is_field_before(expired_at);
-        let live = self.versions.iter().enumerate().filter(move |(_, version)| is_live(version));
-        live.filter(move |(i, _)| is_first(*i)).filter_map(|(_, version)| Some((version, version.value.as_ref()?)))
+        let versions = self.versions.iter().enumerate();
+        versions.filter_map(move |(i, version)| Some((version, self.visible_value(i, now, expired_at)?)))
+    }
+
+    /// Returns the value of the version at `index` if it is visible, given that the key's fields last expired at
+    /// `expired_at`.
+    #[inline(always)]
+    pub(super) fn visible_value(&self, index: usize, now: WallTime, expired_at: WallTime) -> Option<&Value> {
+        let version = &self.versions[index];
+        let is_duplicate = |earlier: &Version| earlier.is_live(now) && earlier.is_duplicate_of(version);
+        let is_hidden = !version.is_live(now)
+            || version.is_field_before(expired_at)
+            || (version.operation().is_some() && self.versions[..index].iter().any(is_duplicate));
+        if is_hidden { None } else { version.value.as_ref() }
     }
 
     /// Returns whether a get at `now` finds anything. This needs only the [head](VersionSet::head).

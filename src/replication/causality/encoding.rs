@@ -38,8 +38,8 @@ use sloop_wire::types::{ActorId, Dot, NodeId, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
 use crate::causality::{
-    AcceptorRecord, Ballot, CausalHistory, DotRange, Floor, Lifetime, Marker, Operation, OperationHash,
-    OperationResult, Register, ReplacedRetry, Replacement, Verdict, Version, VersionExtras, VersionSet,
+    AcceptorRecord, Ballot, CausalHistory, DotRange, Floor, KeyTtl, Marker, Operation, OperationHash, OperationResult,
+    Register, ReplacedRetry, Replacement, Verdict, Version, VersionExtras, VersionSet,
 };
 use crate::limits::{MAX_HINT_OPERATIONS, MAX_REPLACED_OPERATIONS};
 
@@ -56,7 +56,7 @@ const HAS_FIELD: u8 = 128;
 const VALUE: u8 = 1;
 const COUNTER: u8 = 2;
 const REMOVED_COUNTER: u8 = 3;
-const LIFETIME: u8 = 4;
+const KEY_TTL: u8 = 4;
 
 const VERDICTS: [Verdict; 6] =
     [Verdict::Written, Verdict::Deleted, Verdict::Rejected, Verdict::NotAnInteger, Verdict::Overflow, Verdict::Lost];
@@ -243,8 +243,8 @@ fn put_stored_field(out: &mut impl BufMut, field: &Field, marker: Option<&Marker
             put_bytes16(out, field.name.as_bytes());
             put_value(out, entries);
         }
-        Some(Marker::Lifetime(Lifetime { since, until })) => {
-            out.put_u8(LIFETIME);
+        Some(Marker::KeyTtl(KeyTtl { since, until })) => {
+            out.put_u8(KEY_TTL);
             put_varint(out, since.0);
             put_varint(out, until.0);
         }
@@ -253,15 +253,14 @@ fn put_stored_field(out: &mut impl BufMut, field: &Field, marker: Option<&Marker
 
 fn get_stored_field(from: &mut Reader, has_value: bool) -> Result<(Option<Field>, Option<Box<Marker>>)> {
     let kind = from.u8("kind of field")?;
-    let name = if kind == LIFETIME { "" } else { from.str("field name", MAX_FIELD_NAME_BYTES)? };
+    let name = if kind == KEY_TTL { "" } else { from.str("field name", MAX_FIELD_NAME_BYTES)? };
     let field = Field { name: name.into(), is_counter: matches!(kind, COUNTER | REMOVED_COUNTER) };
     let marker = match kind {
         VALUE | COUNTER => return Ok((Some(field), None)),
         REMOVED_COUNTER if !has_value => Marker::RemovedCounter(get_value(from)?),
-        LIFETIME if !has_value => Marker::Lifetime(Lifetime {
-            since: WallTime(from.varint("since")?),
-            until: WallTime(from.varint("until")?),
-        }),
+        KEY_TTL if !has_value => {
+            Marker::KeyTtl(KeyTtl { since: WallTime(from.varint("since")?), until: WallTime(from.varint("until")?) })
+        }
         _ => return Err(unknown_tag("kind of field", kind)),
     };
     Ok((Some(field), Some(Box::new(marker))))

@@ -14,9 +14,9 @@ use sloop_wire::types::{Dot, Value, WallTime};
 use smallvec::SmallVec;
 
 use super::counter::Counter;
-use super::lifetime::Expiries;
+use super::key_ttl::Expiries;
 use super::version_set::is_replaced;
-use super::{Lifetime, Marker, Version, VersionExtras, VersionSet, Write, resets};
+use super::{KeyTtl, Marker, Version, VersionExtras, VersionSet, Write, resets};
 use crate::ids::ClusterVersion;
 
 /// A patch, and what its coordinator knows about the time.
@@ -31,7 +31,7 @@ pub struct PatchWrite<'a> {
     /// What has expired by this time is removed first.
     pub expired_by: WallTime,
     /// The counters that were removed by this time are forgotten, and so are the lifetimes that had ended.
-    pub forget_until: WallTime,
+    pub gc_before: WallTime,
     /// Before version 4, a TTL applies to each field that the patch sets, and a removed counter leaves no marker.
     pub version: ClusterVersion,
 }
@@ -60,18 +60,18 @@ impl<'a> PatchWrite<'a> {
     #[cfg(any(test, feature = "test-util"))]
     pub fn for_test(patch: &'a Patch, write: Write) -> PatchWrite<'a> {
         let (now, version) = (write.written_at, ClusterVersion::LATEST);
-        PatchWrite { patch, write, later: now..now, expired_by: now, forget_until: WallTime(0), version }
+        PatchWrite { patch, write, later: now..now, expired_by: now, gc_before: WallTime(0), version }
     }
 
     /// Returns the end of the key's new lifetime, if the patch changes it.
-    fn lifetime_end(&self) -> Option<WallTime> {
+    fn ttl_end(&self) -> Option<WallTime> {
         match self.patch.ttl {
             // A peer may forward such a patch just before this node learns of the new version.
             PatchTtl::Key if self.version >= ClusterVersion::FOURTH || self.patch.needs_key_ttl() => {
                 self.write.expires_at
             }
             PatchTtl::Key | PatchTtl::PerField => None,
-            PatchTtl::Clear => Some(Lifetime::NEVER),
+            PatchTtl::Clear => Some(KeyTtl::NEVER),
         }
     }
 }
@@ -85,10 +85,10 @@ impl VersionSet {
     /// # Panics
     /// If the history already covers the dots.
     pub fn patch(&self, first: Dot, patch: PatchWrite) -> Result<AppliedPatch, VersionLimit> {
-        let lifetime_end = patch.lifetime_end();
-        let PatchWrite { patch, mut write, later, expired_by, forget_until, version: formats } = patch;
+        let ttl_end = patch.ttl_end();
+        let PatchWrite { patch, mut write, later, expired_by, gc_before, version: cluster_version } = patch;
         let written_at = write.written_at;
-        let field_expiry = if lifetime_end.is_none() { write.expires_at } else { None };
+        let field_expiry = if ttl_end.is_none() { write.expires_at } else { None };
         write.expires_at = None;
         let target = |change| Target { change, counter: Counter::default(), written_at, kept: 0 };
         let mut targets = BTreeMap::from_iter(patch.changes.iter().map(|(name, change)| (name, target(change))));
@@ -100,13 +100,13 @@ impl VersionSet {
         let mut removed = Vec::new();
         let mut keeps_later = false;
         for version in unexpired.iter() {
-            let is_replaced = match (version.field(), version.lifetime()) {
+            let is_replaced = match (version.field(), version.key_ttl()) {
                 // A lifetime that has ended still covers the fields that this coordinator has not seen.
-                (_, Some(lifetime)) if lifetime.until <= expired_at => lifetime.until <= forget_until,
+                (_, Some(lifetime)) if lifetime.until <= expired_at => lifetime.until <= gc_before,
                 (_, Some(_)) => {
-                    let is_later = lifetime_end.is_some() && version.is_later(&later);
+                    let is_later = ttl_end.is_some() && version.is_later(&later);
                     keeps_later |= is_later;
-                    lifetime_end.is_some() && !is_later
+                    ttl_end.is_some() && !is_later
                 }
                 _ if !version.is_live(expired_by) && version.marker().is_none() => true,
                 (None, _) => false,
@@ -124,11 +124,11 @@ impl VersionSet {
             // If clocks are wrong, what the patch keeps may be earlier after all.
             write.replicas_read = 0;
         }
-        if formats >= ClusterVersion::FOURTH {
+        if cluster_version >= ClusterVersion::FOURTH {
             versions.extend(resets::reset_all(removed, written_at, written_at)?);
         }
-        if let Some(until) = lifetime_end {
-            let marker = Marker::Lifetime(Lifetime { since: self.alive_since(expired_at).min(written_at), until });
+        if let Some(until) = ttl_end {
+            let marker = Marker::KeyTtl(KeyTtl { since: self.alive_since(expired_at).min(written_at), until });
             versions.push(Version::draft(Field { name: "".into(), is_counter: false }, None, Some(marker), written_at));
         }
 
@@ -140,7 +140,7 @@ impl VersionSet {
                 expires_at: if is_counter { None } else { field_expiry },
                 ..VersionExtras::default()
             };
-            let value = Some(target.new_value(dot, formats)?);
+            let value = Some(target.new_value(dot, cluster_version)?);
             versions.push(Version {
                 dot,
                 value,
@@ -151,7 +151,7 @@ impl VersionSet {
             dot.counter += 1;
         }
         let may_grow = dot != first;
-        let forgotten = resets::forgettable(versions.iter(), forget_until);
+        let forgotten = resets::forgettable(versions.iter(), gc_before);
         if !forgotten.is_empty() {
             versions.retain(|version| !version.belongs_to(&forgotten));
         }
@@ -187,14 +187,14 @@ impl VersionSet {
             return Ok(Cow::Borrowed(&self.versions));
         }
         let is_kept = |version: &&Version| {
-            version.lifetime().is_some() || (version.entries().is_none() && !version.is_field_before(expired_at))
+            version.key_ttl().is_some() || (version.entries().is_none() && !version.is_field_before(expired_at))
         };
         let mut unexpired = Vec::from_iter(self.versions.iter().filter(is_kept).cloned());
         for versions in resets::counters(&self.versions).chunk_by(resets::is_same_field) {
             let (expired, live) = resets::split_at_expiry(versions, expired_at);
             // A later remove may have missed expired adds, which must not appear now.
-            let (reset, kept) = if resets::is_shown(live) { (expired, live) } else { (versions, &[][..]) };
-            if !expired.is_empty() && resets::is_shown(reset) {
+            let (reset, kept) = if resets::is_visible(live) { (expired, live) } else { (versions, &[][..]) };
+            if !expired.is_empty() && resets::is_visible(reset) {
                 unexpired.extend(resets::reset_all(reset.iter().copied(), expired_at, written_at)?);
                 unexpired.extend(kept.iter().copied().cloned());
             } else {
@@ -208,11 +208,11 @@ impl VersionSet {
     fn alive_since(&self, expired_at: WallTime) -> WallTime {
         let alive =
             self.versions.iter().filter(|version| version.field().is_some() && version.written_at >= expired_at);
-        let starts = alive.filter_map(|version| match version.lifetime() {
+        let starts = alive.filter_map(|version| match version.key_ttl() {
             Some(lifetime) => Some(lifetime.since),
             None => version.value.as_ref().map(|_| version.written_at),
         });
-        starts.min().unwrap_or(Lifetime::NEVER)
+        starts.min().unwrap_or(KeyTtl::NEVER)
     }
 
     /// Merges can push a key over the limits on fields. It then still accepts the patches that do not make it larger.
@@ -279,12 +279,12 @@ impl VersionSet {
         }
         for versions in resets::counters(counters).chunk_by(resets::is_same_field) {
             let (expired, live) = resets::split_at_expiry(versions, expired_at);
-            if !resets::is_shown(live) {
+            if !resets::is_visible(live) {
                 continue;
             }
             // The expiry is a reset, which the next patch will store.
             let mut counter = resets::merge(expired);
-            if resets::is_shown(expired) {
+            if resets::is_visible(expired) {
                 counter.set_count(expired_at, 0);
             }
             for entries in live.iter().filter_map(|version| version.entries()) {
@@ -334,14 +334,14 @@ impl Target<'_> {
         }
     }
 
-    fn new_value(&mut self, dot: Dot, formats: ClusterVersion) -> Result<Value, VersionLimit> {
+    fn new_value(&mut self, dot: Dot, cluster_version: ClusterVersion) -> Result<Value, VersionLimit> {
         match self.change {
             FieldChange::Set(_) if self.kept >= MAX_SIBLINGS => {
                 return Err(VersionLimit::Siblings { siblings: self.kept + 1, max: MAX_SIBLINGS });
             }
             FieldChange::Set(value) => return Ok(value.clone()),
             FieldChange::Add(amount) => {
-                let start = if formats >= ClusterVersion::FOURTH { dot.counter } else { 0 };
+                let start = if cluster_version >= ClusterVersion::FOURTH { dot.counter } else { 0 };
                 self.counter.add(dot, start, *amount);
             }
             FieldChange::SetCount(count) => self.counter.set_count(self.written_at, *count),

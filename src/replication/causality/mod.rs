@@ -26,7 +26,7 @@ mod history;
 mod version_set;
 mod write;
 mod counter;
-mod lifetime;
+mod key_ttl;
 mod resets;
 mod fields;
 mod register;
@@ -45,12 +45,12 @@ pub mod field_model;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
-mod lifetime_tests;
+mod field_tests;
 
 pub use context::{Context, ContextKey};
 pub use fields::{AppliedPatch, PatchWrite};
 pub use history::{CausalHistory, DotRange, ReplacedRetry};
-pub use lifetime::Lifetime;
+pub use key_ttl::KeyTtl;
 pub use register::{AcceptorRecord, Ballot, Floor, OperationResult, Register, Verdict};
 pub use version::{Marker, Operation, OperationHash, Version, VersionExtras};
 pub use version_set::{Replacement, VersionSet};

@@ -15,7 +15,7 @@ use super::{CreatedVersion, Marker, Supersedes, Version, VersionExtras, VersionS
 
 impl VersionSet {
     /// Works like [`VersionSet::create`], but also resets the counters that the write replaces, and forgets those that
-    /// were removed by `forget_until`. The versions get consecutive dots from `first`. Returns that of the write's own
+    /// were removed by `gc_before`. The versions get consecutive dots from `first`. Returns that of the write's own
     /// version, which is the last.
     ///
     /// # Errors
@@ -24,7 +24,7 @@ impl VersionSet {
         &self,
         first: Dot,
         write: Write,
-        forget_until: WallTime,
+        gc_before: WallTime,
     ) -> Result<(Dot, CreatedVersion), VersionLimit> {
         let is_replaced = |version: &&Version| match &write.supersedes {
             Supersedes::All => true,
@@ -33,7 +33,7 @@ impl VersionSet {
         };
         let mut markers = reset_all(self.versions.iter().filter(is_replaced), write.written_at, write.written_at)?;
         let kept = self.versions.iter().filter(|version| !is_replaced(version));
-        let forgotten = forgettable(kept.chain(&markers), forget_until);
+        let forgotten = forgettable(kept.chain(&markers), gc_before);
         markers.retain(|marker| !marker.belongs_to(&forgotten));
         let dot = Dot { counter: first.counter + markers.len() as u64, ..first };
         let mut created = self.create(dot, write)?;
@@ -58,10 +58,10 @@ impl VersionSet {
     /// Returns whether the markers that were written from `expired_at` on leave a count. That takes concurrent removes,
     /// of which the latest has missed an add.
     #[inline]
-    pub(super) fn has_unremoved_count(&self, expired_at: WallTime) -> bool {
+    pub(super) fn has_residual_count(&self, expired_at: WallTime) -> bool {
         let markers =
             self.versions.iter().filter(|version| version.is_removed_counter() && version.written_at >= expired_at);
-        markers.clone().nth(1).is_some() && counters(markers).chunk_by(is_same_field).any(is_shown)
+        markers.clone().nth(1).is_some() && counters(markers).chunk_by(is_same_field).any(is_visible)
     }
 }
 
@@ -125,7 +125,7 @@ pub(super) fn merge(versions: &[&Version]) -> Counter {
 }
 
 /// Returns whether a get shows the counter with these versions.
-pub(super) fn is_shown(versions: &[&Version]) -> bool {
+pub(super) fn is_visible(versions: &[&Version]) -> bool {
     versions.iter().any(|version| !version.is_removed_counter()) || (versions.len() > 1 && merge(versions).count() != 0)
 }
 
@@ -141,7 +141,7 @@ pub(super) fn reset_all<'a>(
         let mut counter = merge(versions);
         // A marker that is only passed on keeps its age, or a key that is often overwritten would never forget it. It
         // must not override a concurrent remove either, which may have seen more.
-        let is_passed_on = !is_shown(versions);
+        let is_passed_on = !is_visible(versions);
         if !is_passed_on {
             counter.set_count(time, 0);
         }
@@ -160,7 +160,7 @@ pub(super) fn forgettable<'a>(versions: impl Iterator<Item = &'a Version> + Clon
         return BTreeSet::new();
     }
     let counters = counters(versions);
-    let removed = counters.chunk_by(is_same_field).filter(|versions| !is_shown(versions));
+    let removed = counters.chunk_by(is_same_field).filter(|versions| !is_visible(versions));
     let mut removed = Vec::from_iter(removed.filter_map(|versions| versions.last()));
     removed.sort_by_key(|marker| (marker.written_at, marker.logical_time));
     let count =

@@ -4,7 +4,7 @@ use sloop_wire::message::{Expiry, Field, WriteMode, write_digest};
 use sloop_wire::types::{Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
-use super::{Lifetime, Register};
+use super::{KeyTtl, Register};
 
 /// A value or tombstone created by one write. A dot always identifies the same version.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,7 +51,7 @@ pub enum Marker {
     /// The entries of a counter, with an offset that cancels them.
     RemovedCounter(Value),
     /// The key's TTL. The name of its field is empty.
-    Lifetime(Lifetime),
+    KeyTtl(KeyTtl),
 }
 
 /// The idempotency key of a write: the client's operation id, and a digest that distinguishes a retry from a different
@@ -137,7 +137,7 @@ impl Marker {
     fn bytes(&self) -> usize {
         match self {
             Marker::RemovedCounter(entries) => entries.len(),
-            Marker::Lifetime(lifetime) => size_of_val(lifetime),
+            Marker::KeyTtl(lifetime) => size_of_val(lifetime),
         }
     }
 }

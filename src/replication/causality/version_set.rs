@@ -8,7 +8,7 @@ use sloop_wire::types::{Dot, Key, Value, WallTime};
 use smallvec::SmallVec;
 
 use super::context::{VisibleOperation, encode_token, fit_in_token};
-use super::lifetime::Expiries;
+use super::key_ttl::Expiries;
 use super::{CausalHistory, Context, ContextKey, DotRange, Operation, OperationHash, Version};
 use crate::causality::digest::Digest;
 use crate::limits::MIN_LARGE_SET_BYTES;
@@ -114,7 +114,7 @@ impl VersionSet {
     /// Returns whether a get at `now` finds anything. This needs only the [head](VersionSet::head).
     pub fn is_present(&self, now: WallTime) -> bool {
         let expired_at = Expiries::of(&self.versions).passed_by(now);
-        self.visible(now).next().is_some() || self.has_unremoved_count(expired_at)
+        self.visible(now).next().is_some() || self.has_residual_count(expired_at)
     }
 
     /// Returns when the last value expires, or the key's TTL ends if that is later: `None` if a value never expires,
@@ -125,7 +125,7 @@ impl VersionSet {
         for (version, _) in self.with_values() {
             latest = latest.max(expiries.of_version(version)?);
         }
-        (!self.has_unremoved_count(expiries.last_finite())).then_some(latest)
+        (!self.has_residual_count(expiries.last_finite())).then_some(latest)
     }
 
     /// Returns when the TTL that patches have given the key ends, if it is running at `now`.

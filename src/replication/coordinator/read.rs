@@ -18,7 +18,7 @@ use super::fanout::{Fanout, on_layout_mismatch};
 use super::responses::Responses;
 use super::staleness;
 use super::write::{PendingWrite, has_seen_operation};
-use crate::causality::{CausalHistory, Context, Lifetime, Operation, VersionSet};
+use crate::causality::{CausalHistory, Context, KeyTtl, Operation, VersionSet};
 use crate::io::{Cached, LoadMode, LoadResult, Unreadable};
 use crate::limits::READ_ALL_ONE_IN;
 use crate::peer::background_work::BackgroundWork;
@@ -671,9 +671,9 @@ fn list_versions(state: &ShardState, key: &Key, versions: &VersionSet) -> Versio
         value: version.client_value(),
         written_at: version.written_at,
         expires_at: version
-            .lifetime()
+            .key_ttl()
             .map(|lifetime| lifetime.until)
-            .filter(|time| *time != Lifetime::NEVER)
+            .filter(|time| *time != KeyTtl::NEVER)
             .or(version.expires_at()),
         operation: version.operation().map(|operation| operation.id.clone()),
     });

@@ -255,7 +255,7 @@ impl PendingWrite {
                     write,
                     later: protected_range(written_at, state.cluster_time()),
                     expired_by: state.view.clock.earliest_time_at(state.now),
-                    forget_until: forget_until(state),
+                    gc_before: gc_before(state),
                     version: state.view.version,
                 };
                 let write = LocalWrite::append_patch(state, spec, before, dot, patch)?;
@@ -265,7 +265,7 @@ impl PendingWrite {
         }
         let (dot, created) = match before {
             Some(before) if before.has_counters() && state.view.version >= ClusterVersion::FOURTH => {
-                let (last, created) = before.create_and_reset(dot, write, forget_until(state))?;
+                let (last, created) = before.create_and_reset(dot, write, gc_before(state))?;
                 state.actor.mark_dots_used(dot, last);
                 (last, created)
             }
@@ -405,7 +405,7 @@ impl PendingWrite {
 }
 
 /// Returns the time up to which removed counters have outlived the grace period of tombstones.
-fn forget_until(state: &ShardState) -> WallTime {
+fn gc_before(state: &ShardState) -> WallTime {
     let grace_ms = u64::try_from(state.tombstone_grace.as_millis()).unwrap_or(u64::MAX);
     WallTime(state.view.clock.earliest_time_at(state.now).0.saturating_sub(grace_ms))
 }

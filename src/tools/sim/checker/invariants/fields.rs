@@ -58,7 +58,7 @@ fn check_counters(model: &Model, node: NodeIndex, key: &Key, before: &VersionSet
 /// Checks that a patch keeps no value that had expired when it was written. A renewal would bring such a field back.
 fn check_expired(node: NodeIndex, key: &Key, before: &VersionSet, after: &VersionSet) -> CheckResult {
     let needs_patch =
-        |version: &Version| version.lifetime().is_some() || (version.field().is_some() && !version.is_tombstone());
+        |version: &Version| version.key_ttl().is_some() || (version.field().is_some() && !version.is_tombstone());
     let now = match created(before, after).next_back() {
         Some(receipt) if created(before, after).any(needs_patch) => receipt.written_at,
         _ => return Ok(()),

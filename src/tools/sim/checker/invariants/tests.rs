@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_replication::causality::{Lifetime, Marker, Version, VersionExtras, VersionSet};
+use sloop_replication::causality::{KeyTtl, Marker, Version, VersionExtras, VersionSet};
 use sloop_replication::io::Mutation;
 use sloop_replication::merkle::LeafDelta;
 use sloop_replication::ring::ClusterClock;
@@ -129,7 +129,7 @@ fn write_must_reset_counters_and_remove_expired_fields() {
     assert!(!may_write(&[&counter], &[&receipt(0)]));
     assert!(!may_write(&[&removed], &[&receipt(0)]));
 
-    let lifetime = field(3, "", None, Some(Marker::Lifetime(Lifetime { since: WallTime(0), until: WallTime(50) })));
+    let lifetime = field(3, "", None, Some(Marker::KeyTtl(KeyTtl { since: WallTime(0), until: WallTime(50) })));
     let (old, new) = (field(4, "a", Some("v"), None), field(5, "b", Some("v"), None));
     assert_eq!([49, 50].map(|time| may_write(&[&lifetime, &old], &[&old, &new, &receipt(time)])), [true, false]);
 }

@@ -224,7 +224,7 @@ fn removed_counters_are_forgotten_by_age_and_by_number() {
     assert_eq!(a.versions.as_slice().len(), MAX_FIELDS + 2);
     assert!(!a.versions.as_slice().iter().any(|version| version.field().is_some_and(|field| &*field.name == "n1")));
     a.write(2_000, Some("v"), Supersedes::All, None);
-    a.patch_with(3_000, "a=1", |patch| patch.forget_until = WallTime(1_999));
+    a.patch_with(3_000, "a=1", |patch| patch.gc_before = WallTime(1_999));
     assert_eq!((a.get(3_000).as_str(), a.versions.as_slice().len()), ("=v a=1", 4));
 }
 
@@ -237,11 +237,8 @@ fn field_that_the_patch_of_an_expired_key_has_missed_stays_expired() {
     b.patch(60, "pears=1 until:200");
     sync(&mut a, &mut b);
     assert_eq!(a.get(70), "pears=1");
-    a.patch_with(80, "pears=2", |patch| patch.forget_until = WallTime(50));
-    assert_eq!(
-        (a.get(90).as_str(), a.versions.as_slice().iter().filter_map(Version::lifetime).count()),
-        ("pears=2", 1)
-    );
+    a.patch_with(80, "pears=2", |patch| patch.gc_before = WallTime(50));
+    assert_eq!((a.get(90).as_str(), a.versions.as_slice().iter().filter_map(Version::key_ttl).count()), ("pears=2", 1));
 }
 
 #[test]

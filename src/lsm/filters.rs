@@ -1,8 +1,9 @@
 //! Proves that a key is absent without blocking, so that the first write of a key needs no reader thread.
 //!
 //! fjall has no read that stops at its block cache, and its list of tables is locked during fsyncs. Each keyspace
-//! therefore has a second list, which pins as many Bloom filters as its budget allows, and looks for the blocks of the
-//! others in that cache. ScyllaDB also keeps its filters in memory up to a limit (scylladb#17771).
+//! therefore has a second list, which point reads use too. It pins as many Bloom filters as its budget allows, and
+//! looks for the blocks of the others in that cache. ScyllaDB also keeps its filters in memory up to a limit
+//! (scylladb#17771).
 //!
 //! Invariant: when an ingestion returns, the list covers its tables. A merge adds no keys, so a list from before it is
 //! still correct.
@@ -30,7 +31,7 @@ impl KeyspaceFilters {
     }
 }
 
-/// A handle to the Bloom filters of a store. It is cheap to clone, and does not keep the store open.
+/// A handle to the Bloom filters of a store. It is cheap to clone, and does not keep the store locked.
 #[derive(Clone)]
 pub struct BloomFilters {
     map: TreeMap,

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use sloop_store::{Flush, FlushPart};
 
+use super::writeback::Writeback;
 use super::{Lsm, LsmError, Tree, YIELD_ENTRIES};
 
 /// Number of level 0 tables at which flushes fail. fjall stores the table count in one byte, so it cannot open a tree
@@ -46,19 +47,16 @@ impl Lsm {
         let tree = self.tree(part.tree);
         let mut entries = 0;
         let mut bytes = 0;
-        let write = || {
-            tree.write_entries(|put| {
-                flush.encode(part, |key, value| {
-                    entries = (entries + 1) % YIELD_ENTRIES;
-                    if entries == 0 {
-                        std::thread::yield_now();
-                    }
-                    bytes += key.len() + value.map_or(0, <[u8]>::len);
-                    put(key, value)
-                })
+        tree.write_entries(|put| {
+            flush.encode(part, |key, value| {
+                entries = (entries + 1) % YIELD_ENTRIES;
+                if entries == 0 {
+                    std::thread::yield_now();
+                }
+                bytes += key.len() + value.map_or(0, <[u8]>::len);
+                put(key, value)
             })
-        };
-        tree.with_writeback(write)?;
+        })?;
         self.activity.flushed_bytes.fetch_add(bytes as u64, Relaxed);
         self.positions().merge(&part.positions);
         Ok(())
@@ -83,10 +81,15 @@ impl Tree {
             return Err(LsmError::CompactionStalled { path: self.lsm.path.to_path_buf() });
         }
         let failed = |cause: lsm_tree::Error| self.error("cannot write to", cause.into());
+        let mut writeback = Writeback::new(self);
         let written = self.start_ingestion().map_err(failed).and_then(|mut ingestion| {
-            encode(&mut |key, value| match value {
-                Some(value) => ingestion.write(key, value).map_err(failed),
-                None => ingestion.write_tombstone(key).map_err(failed),
+            encode(&mut |key, value| {
+                match value {
+                    Some(value) => ingestion.write(key, value).map_err(failed)?,
+                    None => ingestion.write_tombstone(key).map_err(failed)?,
+                }
+                writeback.on_entry(key.len() + value.map_or(0, <[u8]>::len));
+                Ok(())
             })?;
             ingestion.finish().map_err(failed)
         });

@@ -12,6 +12,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use fjall::{AbstractTree, Database, DatabaseBuilder, Keyspace, KvSeparationOptions, Slice};
+use lsm_tree::compaction::filter::ItemAccessor;
 use lsm_tree::compaction::{MoveDown, PullDown};
 use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
 use lsm_tree::table::block::Header;
@@ -20,12 +21,13 @@ use lsm_tree::table::filter::standard_bloom::{Builder as BloomBuilder, StandardB
 use lsm_tree::table::{Block, BlockHandle, IndexBlock};
 use lsm_tree::{
     AnyIngestion, AnyTree, BlobFile, Cache, CompressionType, Config, KeyRange, SeqNo, SequenceNumberCounter, Table,
-    TableId, TreeId, ValueType,
+    TreeId, ValueType,
 };
 
 use super::error::error;
 use super::garbage::Footprint;
 use super::levels::{EMPTY_LEVEL, Levels, Merge};
+use super::writeback::{Writeback, WritebackFactory};
 use super::{LsmError, Tree, TreeFile};
 
 /// The directory of the keyspace in which fjall lists the others.
@@ -47,16 +49,17 @@ pub(super) struct Merged {
     pub(super) output_bytes: u64,
 }
 
-/// The Bloom filters of a keyspace's tables, which are pinned or in the block cache. It keeps no files open.
+/// A keyspace's tables, and their Bloom filters, which are pinned or in the block cache.
 pub(super) struct TableFilters {
     cache: Arc<Cache>,
     tree: TreeId,
+    /// The id of the tree's version that had these tables.
+    version: u64,
     runs: Vec<Vec<Arc<TableFilter>>>,
 }
 
 struct TableFilter {
-    id: TableId,
-    path: Arc<PathBuf>,
+    table: Table,
     keys: KeyRange,
     bytes: u64,
     /// Whether the filter fits into the budget.
@@ -79,8 +82,7 @@ struct FilterPartition {
 impl TableFilter {
     fn read(table: &Table, may_pin: bool) -> TableFilter {
         TableFilter {
-            id: table.id(),
-            path: Arc::clone(&table.path),
+            table: table.clone(),
             keys: table.metadata.key_range.clone(),
             bytes: table.filter_size().into(),
             may_pin,
@@ -95,7 +97,7 @@ impl TableFilter {
         if self.may_pin
             && !self.partitions.is_empty()
             && self.pinned.get().is_none()
-            && let Ok(file) = fs::File::open(&*self.path)
+            && let Ok(file) = fs::File::open(&*self.table.path)
         {
             self.pinned.get_or_init(|| self.read_blocks(&file).ok());
         }
@@ -120,10 +122,11 @@ impl TableFilters {
     pub(super) fn read(data: &Keyspace, previous: Option<&TableFilters>, budget: u64) -> TableFilters {
         let previous = previous.into_iter().flat_map(|previous| &previous.runs).flatten();
         let readable = previous.filter(|filter| !filter.partitions.is_empty());
-        let known: BTreeMap<_, _> = readable.map(|filter| (filter.id, filter)).collect();
+        let known: BTreeMap<_, _> = readable.map(|filter| (filter.table.id(), filter)).collect();
         let mut runs = Vec::new();
         let mut total_bytes = 0;
-        for run in data.tree.current_version().iter_levels().flat_map(|level| level.iter()) {
+        let version = data.tree.current_version();
+        for run in version.iter_levels().flat_map(|level| level.iter()) {
             let tables = run.iter().map(|table| {
                 total_bytes += u64::from(table.filter_size());
                 let may_pin = total_bytes <= budget;
@@ -134,7 +137,12 @@ impl TableFilters {
             });
             runs.push(tables.collect());
         }
-        TableFilters { cache: Arc::clone(&data.tree.tree_config().cache), tree: data.tree.id(), runs }
+        TableFilters {
+            cache: Arc::clone(&data.tree.tree_config().cache),
+            tree: data.tree.id(),
+            version: version.id(),
+            runs,
+        }
     }
 
     /// Returns whether a key is certainly in none of the tables. It checks the same blocks as `Table::get`.
@@ -158,7 +166,7 @@ impl TableFilters {
         let contents = match table.pinned() {
             Some(pinned) => pinned.get(partition.range.clone())?,
             None => {
-                cached = self.cache.get_block((self.tree, table.id).into(), partition.block.offset())?;
+                cached = self.cache.get_block((self.tree, table.table.id()).into(), partition.block.offset())?;
                 &cached.data
             }
         };
@@ -194,7 +202,13 @@ fn read_filter_index(table: &Table) -> Option<Box<[FilterPartition]>> {
 /// Returns a builder for a database without background threads. fjall's own worker would compact whether or not the
 /// output fits on the disk, and exit at its first error.
 pub(super) fn database_builder(path: &Path) -> DatabaseBuilder<Database> {
-    Database::builder(path).worker_threads_unchecked(0)
+    let builder = Database::builder(path).worker_threads_unchecked(0);
+    builder.with_compaction_filter_factories(Arc::new(|_| Some(Arc::new(WritebackFactory))))
+}
+
+/// Returns the size of an entry that a merge copies, or `None` if its value is in a blob file.
+pub(super) fn inline_bytes(item: &ItemAccessor<'_>) -> lsm_tree::Result<Option<usize>> {
+    Ok(if item.is_indirection() { None } else { Some(item.key().len() + item.value()?.len()) })
 }
 
 /// Returns whether `dir` holds fjall's list of keyspaces.
@@ -235,43 +249,39 @@ pub(super) fn remove_files(data: &Keyspace) -> fjall::Result<()> {
 }
 
 impl Tree {
-    /// Pins the filters of the tables whose range contains a key, and returns whether each table may contain it. Leaves
-    /// out the filters that are not in memory.
-    fn pin_and_check_filters(&self, key: &[u8], hash: u64) -> Vec<(TableId, bool)> {
-        let mut matches = Vec::new();
-        if let Some(filters) = self.generation.filters.get() {
-            for table in filters.tables_of(key) {
-                table.pin();
-                matches.extend(filters.may_contain(table, key, hash).map(|is_match| (table.id, is_match)));
-            }
-        }
-        matches
-    }
-
-    /// Reads a value like `Keyspace::get`, but asks the filters in memory, which the tables would load again. All
-    /// writes are ingested, so fjall's memtable is empty.
+    /// Reads a value like `Keyspace::get`, but from our own list of tables, because fjall locks its list during fsyncs.
+    /// All writes are ingested, so fjall's memtable is empty.
     pub(super) fn read_value(&self, key: &[u8]) -> fjall::Result<Option<Slice>> {
+        let Some(filters) = self.generation.filters.get() else { return self.data.get(key) };
         let hash = BloomBuilder::get_hash(key);
-        let matches = self.pin_and_check_filters(key, hash);
-        let version = self.data.tree.current_version();
-        for table in version.iter_levels().flat_map(|level| level.iter()).filter_map(|run| run.get_for_key(key)) {
-            let entry = match matches.iter().find(|(id, _)| *id == table.id()) {
-                Some((_, false)) => None,
-                Some((_, true)) => {
-                    let next = table.range(Slice::from(key)..).next().transpose()?;
+        for filter in filters.tables_of(key) {
+            filter.pin();
+            let entry = match filters.may_contain(filter, key, hash) {
+                Some(false) => None,
+                Some(true) => {
+                    let next = filter.table.range(Slice::from(key)..).next().transpose()?;
                     next.filter(|entry| *entry.key.user_key == *key)
                 }
-                None => table.get(key, SeqNo::MAX, hash)?,
+                None => filter.table.get(key, SeqNo::MAX, hash)?,
             };
             let Some(entry) = entry else { continue };
             return match entry.key.value_type {
                 ValueType::Value => Ok(Some(entry.value)),
                 ValueType::Tombstone | ValueType::WeakTombstone => Ok(None),
-                // Only fjall can read a blob file.
-                ValueType::Indirection => self.data.get(key),
+                ValueType::Indirection => self.read_blob(key, &filters),
             };
         }
         Ok(None)
+    }
+
+    /// Reads a value in a blob file, which only fjall can do. Its tables may be newer than those in `filters`. The list
+    /// then has to catch up, or the next read would return an older entry of the same flush.
+    fn read_blob(&self, key: &[u8], filters: &TableFilters) -> fjall::Result<Option<Slice>> {
+        let value = self.data.get(key)?;
+        if self.data.tree.current_version().id() != filters.version {
+            self.update_filters();
+        }
+        Ok(value)
     }
 
     /// Returns the first `max` keys from `from` on that any table lists in a readable block, including deleted keys.
@@ -375,13 +385,10 @@ impl Tree {
         }
     }
 
-    /// Returns the id that the next new table gets.
-    pub(super) fn next_table_id(&self) -> u64 {
-        self.data.tree.next_table_id()
-    }
-
-    pub(super) fn table_path(&self, id: u64) -> PathBuf {
-        self.data.path().join(TABLES_FOLDER).join(id.to_string())
+    /// Returns lower bounds on the ids of the next table and the next blob file.
+    pub(super) fn lowest_new_file_ids(&self) -> [u64; 2] {
+        let last_blob_file = self.data.tree.current_version().blob_files.iter().map(BlobFile::id).max();
+        [self.data.tree.next_table_id(), last_blob_file.map_or(0, |id| id + 1)]
     }
 
     /// Returns the number of sorted runs in a level.
@@ -436,7 +443,7 @@ impl Tree {
     /// Runs a merge. fjall compresses its output, and splits it into tables of 64 MB.
     fn pull_down(&self, source: u8, dest: u8) -> Result<(), LsmError> {
         let strategy = Arc::new(PullDown(source, dest));
-        let merged = self.data.tree.compact(strategy, self.oldest_snapshot());
+        let merged = Writeback::new(self).during_merge(|| self.data.tree.compact(strategy, self.oldest_snapshot()));
         self.update_filters();
         merged.map_err(|cause| self.compaction_error(cause))
     }

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::time::Duration;
 
+use super::writeback::SYNC_BYTES;
 use super::{Levels, Lsm};
 
 /// A snapshot of the store's statistics. Totals count from the start of the process.
@@ -35,6 +36,8 @@ pub struct LsmStats {
 pub struct Activity {
     pub(super) flushed_bytes: AtomicU64,
     pub(super) compacted_bytes: AtomicU64,
+    /// Number of flushes, merges and rebuilds that are writing files.
+    pub(super) writers: AtomicU64,
     stall_micros: AtomicU64,
     write_pressure: AtomicU8,
     has_written: AtomicBool,
@@ -44,6 +47,11 @@ impl Activity {
     /// Returns [`LsmStats::flushed_bytes`].
     pub fn flushed_bytes(&self) -> u64 {
         self.flushed_bytes.load(Relaxed)
+    }
+
+    /// Returns about how many bytes of flushes, merges and rebuilds a group commit may have to wait for now.
+    pub fn unsynced_bytes(&self) -> u64 {
+        self.writers.load(Relaxed) * SYNC_BYTES
     }
 
     /// Records a write to the WAL. Under a moderate load, flushes are minutes apart.

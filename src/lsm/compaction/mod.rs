@@ -47,7 +47,7 @@ impl Compaction {
     /// Fails on an I/O error or a corrupt block. The data is unchanged.
     pub fn run(self) -> Result<u64, LsmError> {
         let Compaction { tree, merge, claim } = self;
-        let merged = tree.with_writeback(|| tree.merge_levels(merge));
+        let merged = tree.merge_levels(merge);
         if let Err(error) = &merged {
             tree.lsm.space.record_failure(error);
         }

@@ -191,7 +191,7 @@ impl Rebuild {
             gaps = chunk.gaps;
             Ok(())
         };
-        self.target.with_writeback(|| self.target.ingest(copy))?;
+        self.target.ingest(copy)?;
         let has_more = mirror.remaining.is_some();
         drop(guard);
         let partitions = self.source.lsm.map.partitions_of(self.source.id, self.ring);

@@ -49,9 +49,10 @@ impl Activity {
         self.flushed_bytes.load(Relaxed)
     }
 
-    /// Returns about how many bytes of flushes, merges and rebuilds a group commit may have to wait for now.
-    pub fn unsynced_bytes(&self) -> u64 {
-        self.writers.load(Relaxed) * SYNC_BYTES
+    /// Returns about how many bytes of flushes, merges and rebuilds a group commit may expect to wait for now. It counts
+    /// at most two of them, because jobs pile up on a disk that is slow.
+    pub fn background_bytes(&self) -> u64 {
+        self.writers.load(Relaxed).min(2) * SYNC_BYTES
     }
 
     /// Records a write to the WAL. Under a moderate load, flushes are minutes apart.

@@ -165,12 +165,12 @@ mod tests {
                     assert!(unsynced_bytes(&writeback) < SYNC_BYTES * 3 / 2, "after {n} values of {value_bytes} bytes");
                 }
             }
-            assert_eq!(lsm.activity().unsynced_bytes(), SYNC_BYTES);
+            assert_eq!(lsm.activity().background_bytes(), SYNC_BYTES);
             ingestion.finish().unwrap();
             writeback.sync_grown_files();
             assert_eq!(writeback.files, []);
             drop(writeback);
-            assert_eq!(lsm.activity().unsynced_bytes(), 0);
+            assert_eq!(lsm.activity().background_bytes(), 0);
         }
     }
 

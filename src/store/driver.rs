@@ -112,6 +112,11 @@ impl ShardDriver {
         self.sample.pauses_transfers = is_paused;
     }
 
+    /// Sets [`LoadSample::background_bytes`] for the next tick.
+    pub fn set_background_bytes(&mut self, bytes: u64) {
+        self.sample.background_bytes = bytes;
+    }
+
     /// Queues the load sample for the period since the last tick, followed by a new tick.
     /// `cpu_time` is what the shard's thread has used so far.
     pub fn on_tick(&mut self, cpu_time: Duration) {

@@ -107,6 +107,8 @@ pub struct LoadSample {
     pub is_disk_full: bool,
     /// Whether the disk is so nearly full that transfers must leave the rest to puts.
     pub pauses_transfers: bool,
+    /// How many bytes of the node's flushes and merges a request to the disk may have to wait for.
+    pub background_bytes: u64,
     /// The CPU time that the shard's thread has used since it started.
     pub cpu_time: Duration,
 }

@@ -120,7 +120,10 @@ impl SlownessDetector {
         let excessive = Resource::ALL.into_iter().filter_map(|resource| self.excessive_lag(resource, &replica_rtt));
         // A core that does not run also notices its disk and its pings late.
         let weight = |slowness: &Slowness| if slowness.resource == Some(Resource::Cpu) { OUTLIER_FACTOR } else { 1 };
-        match excessive.max_by_key(|slowness| slowness.lag() * weight(slowness)) {
+        let longest_ms = |slowness: &Slowness| {
+            u32::from(slowness.resource.and_then(|resource| self.longest_wait_ms(slowness.core, resource)).unwrap_or(0))
+        };
+        match excessive.max_by_key(|slowness| longest_ms(slowness) * weight(slowness)) {
             Some(slowness) => self.on_excessive_lag(now, slowness),
             None => self.excessive_since = None,
         }
@@ -159,8 +162,14 @@ impl SlownessDetector {
         let excess_ms = u32::from(lag_ms.checked_sub(TOLERATED_LAG_MS)?);
         let excess_ms = excess_ms.checked_sub(OUTLIER_FACTOR * u32::from(self.median_peer_lag_ms(resource)?))?;
         let distance = if resource == Resource::Network { replica_rtt().upper_bound } else { Duration::ZERO };
-        let slowness = Slowness { resource: Some(resource), core, lag_ms, is_avoidable: false };
+        let stall_ms = if resource.is_disk() { self.longest_wait_ms(core, resource) } else { None };
+        let slowness =
+            Slowness { resource: Some(resource), core, lag_ms: stall_ms.unwrap_or(lag_ms), is_avoidable: false };
         (u128::from(excess_ms) > distance.as_millis()).then_some(slowness)
+    }
+
+    fn longest_wait_ms(&self, core: CoreId, resource: Resource) -> Option<u16> {
+        self.cores.get(&core)?.1.longest[resource as usize]
     }
 
     /// Returns the upper median of the other members' lags, or `None` if none of them uses the resource.
@@ -226,7 +235,11 @@ mod tests {
         fn run(&mut self, lags: Lags, seconds: u32) -> Option<Slowness> {
             for _ in 0..2 * seconds {
                 self.now = self.now + LAG_PERIOD;
-                self.detector.on_core_lags(self.now, CoreId(0), CoreLags { sustained: lags, peak: lags });
+                self.detector.on_core_lags(
+                    self.now,
+                    CoreId(0),
+                    CoreLags { sustained: lags, peak: lags, longest: lags },
+                );
                 self.detector.update(self.now, |_| true, || self.replica_rtt);
             }
             self.detector.own

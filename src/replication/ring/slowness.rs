@@ -28,6 +28,11 @@ impl Resource {
     /// All resources, in the order of [`Lags`].
     pub const ALL: [Resource; 4] = [Resource::Cpu, Resource::DiskWrites, Resource::DiskReads, Resource::Network];
 
+    /// Returns whether the resource is the disk.
+    pub fn is_disk(self) -> bool {
+        matches!(self, Resource::DiskWrites | Resource::DiskReads)
+    }
+
     /// Returns the name in metrics and logs.
     pub fn name(self) -> &'static str {
         match self {
@@ -50,6 +55,8 @@ pub struct CoreLags {
     /// The lags that it has reached for 1 s in total. Other nodes compare themselves with these, which rise earlier and
     /// fall later than their own if all nodes slow down together.
     pub peak: Lags,
+    /// The longest single waits that have recurred as often as the sustained lags.
+    pub longest: Lags,
 }
 
 /// A node's announcement that it is slow.
@@ -59,7 +66,7 @@ pub struct Slowness {
     pub resource: Option<Resource>,
     /// The core with the highest lag.
     pub core: CoreId,
-    /// That lag in milliseconds.
+    /// That lag in milliseconds. For a disk, it is the length of its stalls.
     pub lag_ms: u16,
     /// Whether the round trip to another replica is shorter than the lag.
     pub is_avoidable: bool,

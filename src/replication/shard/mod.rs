@@ -200,6 +200,7 @@ impl Shard {
             }
             Input::LoadSample(sample) => {
                 state.lag.cpu_time = sample.cpu_time;
+                state.lag.background_bytes = sample.background_bytes;
                 state.throttle.on_load_sample(state.now.instant, sample);
             }
             Input::Draining => self.paxos.on_draining(state),

@@ -36,6 +36,8 @@ pub(crate) struct LagMeter {
     requested_at: Instant,
     /// The CPU time of the core's thread, as of the last tick.
     pub(crate) cpu_time: Duration,
+    /// The bytes of the node's flushes and merges that may be ahead of the core on the disk, as of the last tick.
+    pub(crate) background_bytes: u64,
     /// The bytes that the core has recently written or loaded. Each probe halves them.
     recent_bytes: u64,
     /// The load that is being timed, and its start.
@@ -54,12 +56,15 @@ struct Period {
     samples: [Samples; Resource::ALL.len()],
 }
 
+/// The weighted samples of one resource.
 #[derive(Clone, Copy, Debug, Default)]
 struct Samples {
-    count: u32,
-    sum: Duration,
-    /// The sum without the time that the core's recent bytes take.
-    discounted_sum: Duration,
+    weight: f64,
+    /// The weighted sum in seconds.
+    sum: f64,
+    /// The sum without the time that the node's own bytes take.
+    discounted_sum: f64,
+    longest: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +72,7 @@ struct PeriodLags {
     measured: Lags,
     /// The part that the core's own work does not explain.
     discounted: Lags,
+    longest: Lags,
 }
 
 impl LagMeter {
@@ -77,11 +83,18 @@ impl LagMeter {
     }
 
     /// Adds a sample.
+    ///
+    /// Timers and pings sample the time evenly. The disk is sampled once per operation, so that the many fast ones of a
+    /// busy core would hide a stall, which holds up all that arrive meanwhile. They are therefore weighted by duration.
     pub(crate) fn record(&mut self, resource: Resource, wait: Duration) {
-        let Samples { count, sum, discounted_sum } = &mut self.current.samples[resource as usize];
-        *sum += wait;
-        *discounted_sum += wait.saturating_sub(Duration::from_micros(self.recent_bytes / BYTES_PER_MICROSECOND));
-        *count = count.saturating_add(1);
+        let (weight, background_bytes) =
+            if resource.is_disk() { (wait.as_secs_f64(), self.background_bytes) } else { (1.0, 0) };
+        let explained = Duration::from_micros((self.recent_bytes + background_bytes) / BYTES_PER_MICROSECOND);
+        let samples = &mut self.current.samples[resource as usize];
+        samples.weight += weight;
+        samples.sum += wait.as_secs_f64() * weight;
+        samples.discounted_sum += wait.saturating_sub(explained).as_secs_f64() * weight;
+        samples.longest = samples.longest.max(wait);
     }
 
     /// Starts timing a load, unless another is being timed.
@@ -131,11 +144,11 @@ impl LagMeter {
         // A busy core notices everything late, so a wait counts only in proportion to the time that it has not run.
         let off_cpu = elapsed.saturating_sub(self.cpu_time.saturating_sub(cpu_time_at_start));
         let share = off_cpu.div_duration_f64(elapsed);
-        let mean_ms =
-            |sum: Duration, count| Some(u16::try_from(sum.checked_div(count)?.as_millis()).unwrap_or(u16::MAX));
+        let mean_ms = |sum: f64, weight: f64| (weight > 0.0).then(|| to_millis(Duration::from_secs_f64(sum / weight)));
         let lags = PeriodLags {
-            measured: samples.map(|samples| mean_ms(samples.sum, samples.count)),
-            discounted: samples.map(|samples| mean_ms(samples.discounted_sum.mul_f64(share), samples.count)),
+            measured: samples.map(|samples| mean_ms(samples.sum, samples.weight)),
+            discounted: samples.map(|samples| mean_ms(samples.discounted_sum * share, samples.weight)),
+            longest: samples.map(|samples| (samples.weight > 0.0).then(|| to_millis(samples.longest))),
         };
         self.history.push_front(lags);
         // A pause that has stretched the period counts twice, so that it takes two of them to make a node slow.
@@ -146,6 +159,7 @@ impl LagMeter {
         Some(CoreLags {
             sustained: self.reached_in(SUSTAINED_PERIODS, |period| period.discounted),
             peak: self.reached_in(PEAK_PERIODS, |period| period.measured),
+            longest: self.reached_in(SUSTAINED_PERIODS, |period| period.longest),
         })
     }
 
@@ -157,6 +171,10 @@ impl LagMeter {
             lags.into_iter().nth_back(periods - 1)
         })
     }
+}
+
+fn to_millis(wait: Duration) -> u16 {
+    u16::try_from(wait.as_millis()).unwrap_or(u16::MAX)
 }
 
 impl ShardState {
@@ -186,7 +204,8 @@ impl ShardState {
     }
 
     /// Pings the same nearby node while it responds promptly, and otherwise the next one. A healthy core thus settles
-    /// on a healthy peer, and only one whose own network is slow finds none.
+    /// on a healthy peer, and only one whose own network is slow finds none. Peers in its own zone share its uplink, so
+    /// they are used only if there are too few others.
     fn probe_network(&mut self) {
         let now = self.now.instant;
         let view = &*self.view;
@@ -194,14 +213,16 @@ impl ShardState {
         let (previous, has_responded) = self.lag.target.unwrap_or((view.me, false));
         let start = view.members.partition_point(|member| member.node < previous) + usize::from(!has_responded);
         let members = view.members.iter().cycle().skip(start).take(view.members.len());
-        let mut peers = members.filter(|member| member.node != view.me).filter(is_near);
+        let peers = members.filter(|member| member.node != view.me).filter(is_near);
         // It takes two peers to tell which end of a link is slow.
         let (Some(partition), Some(_)) = (self.partitions().next(), peers.clone().nth(1)) else { return };
-        let is_usable = |member: &&Member| {
+        let mut usable = peers.filter(|member| {
             member.slowness.is_none_or(|slowness| slowness.resource.is_none())
                 && self.verdict(partition, member.node) < Verdict::Unreachable
-        };
-        if let Some(&Member { node, .. }) = peers.find(is_usable) {
+        });
+        let is_in_other_zone = |member: &&Member| member.proximity != Proximity::SameZone;
+        let has_other_zones = usable.clone().filter(is_in_other_zone).nth(1).is_some();
+        if let Some(&Member { node, .. }) = usable.find(|member| !has_other_zones || is_in_other_zone(member)) {
             self.lag.target = Some((node, false));
             self.send(node, partition, PeerRequest::Ping(partition), RpcPurpose::LagProbe(now));
         }
@@ -237,6 +258,29 @@ mod tests {
         assert_eq!(sustained_lag(&[1, 900, 900, 900, 1], 0, 0), Some(1));
         assert_eq!(sustained_lag(&[40, 1, 1].repeat(4), 0, 0), Some(40));
         assert_eq!(sustained_lag(&[[40; PERIODS], [1; PERIODS]].concat(), 0, 0), Some(1));
+    }
+
+    /// Returns the sustained lag and the longest wait after periods that each have commits of these microseconds.
+    fn busy_lag(commits: &[u64], background_bytes: u64) -> [Option<u16>; 2] {
+        let mut meter = LagMeter { background_bytes, ..LagMeter::default() };
+        let mut lags = CoreLags::default();
+        for period in 1..=4 {
+            for micros in commits {
+                meter.record(Resource::DiskWrites, Duration::from_micros(*micros));
+            }
+            lags = meter.finish_period(Instant(0) + LAG_PERIOD * period).unwrap();
+        }
+        [lags.sustained, lags.longest].map(|lags| lags[Resource::DiskWrites as usize])
+    }
+
+    #[test]
+    fn fast_commits_do_not_hide_a_stall() {
+        assert_eq!(busy_lag(&[vec![100; 4_000], vec![100_000]].concat(), 0), [Some(20), Some(100)]);
+    }
+
+    #[test]
+    fn waiting_for_own_merges_is_not_a_lag() {
+        assert_eq!(busy_lag(&[18_000; 25], 2 << 20)[0], Some(0));
     }
 
     #[test]

@@ -79,6 +79,7 @@ impl Worker {
         let WorkerParts { driver, space, activity, cores, .. } = &mut self.parts;
         driver.engine.set_headroom(space.headroom().div_ceil(cores.count.into()));
         driver.pause_transfers(space.transfer_headroom() == 0);
+        driver.set_background_bytes(activity.background_bytes());
         driver.engine.set_compaction_pressure(activity.write_pressure());
         space.record_unflushed(driver.engine.unflushed_data_bytes());
     }

@@ -12,6 +12,7 @@ use sloop_store::wal::log::WalConfig;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::ClusterId;
 
+use crate::event::NodeIndex;
 use crate::regions::{LARGE_VALUE_BYTES, Regions};
 use crate::rng::SimRng;
 
@@ -230,6 +231,8 @@ pub(crate) struct RunConfig {
     pub has_backlog: bool,
     /// Whether the run has [slow nodes](crate::slow_nodes) in place of rounds.
     pub has_slow_nodes: bool,
+    /// Whether the nodes are assigned round-robin to three racks of one region.
+    pub has_racks: bool,
     /// Patches per thousand writes.
     pub patches: u64,
     /// Whether keys have so many and such large fields that they exceed 32 KiB.
@@ -310,6 +313,7 @@ impl RunConfig {
             outages: 0,
             has_backlog: false,
             has_slow_nodes: false,
+            has_racks: false,
             patches: 0,
             has_large_fields: false,
             deletes: rng.pick(&[50, 150, 400]),
@@ -541,7 +545,8 @@ impl RunConfig {
 
     /// Replaces the rounds of faults with slow nodes. Healthy ones are fast, but have to load most keys from disk.
     fn focus_on_slow_nodes(&mut self, rng: &mut SimRng) {
-        let (nodes, n) = rng.pick(&[(3, 3), (3, 3), (4, 3), (5, 3), (5, 5), (7, 3)]);
+        let (nodes, n) = rng.pick(&[(3, 3), (3, 3), (4, 3), (5, 3), (5, 5), (6, 3), (7, 3)]);
+        self.has_racks = nodes == 6;
         self.nodes = nodes;
         self.replication = ReplicationConfig::majority(n);
         self.has_slow_nodes = true;
@@ -562,6 +567,12 @@ impl RunConfig {
     /// Returns how many of a thousand puts have a large value.
     pub(crate) fn large_values(&self) -> u64 {
         if self.has_large_fields { 200 } else { self.regions.map_or(0, |regions| regions.large_values) }
+    }
+
+    /// Returns the zone that a node starts with.
+    pub(crate) fn zone_of(&self, node: NodeIndex) -> Option<&'static str> {
+        let rack = self.has_racks.then(|| ["eu/a", "eu/b", "eu/c"][node % 3]);
+        rack.or(self.regions.map(|regions| regions.zone_of(node)))
     }
 
     /// Returns the longest round trip between two regions, or zero on one site.

@@ -6,7 +6,7 @@ use sloop_replication::ring::Resource;
 use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::types::CoreId;
 
-use crate::cluster::{Cluster, Slowdown};
+use crate::cluster::{Cluster, Env, Slowdown};
 use crate::coverage::CoveragePoint;
 use crate::event::NodeIndex;
 use crate::liveness;
@@ -31,8 +31,12 @@ const FLAP_TIME: Duration = Duration::from_secs(2);
 enum Fault {
     Log,
     FlappingLog,
+    /// The disk stalls once per second, and is fast otherwise.
+    StallingLog,
     Reads,
     Network,
+    /// The uplink of a rack is slow, but its nodes still reach each other at once.
+    Rack,
     PacketLoss,
     Cpu,
     OneCore,
@@ -44,9 +48,9 @@ enum Fault {
 impl Fault {
     fn resource(self) -> Option<Resource> {
         match self {
-            Fault::Log | Fault::FlappingLog => Some(Resource::DiskWrites),
+            Fault::Log | Fault::FlappingLog | Fault::StallingLog => Some(Resource::DiskWrites),
             Fault::Reads => Some(Resource::DiskReads),
-            Fault::Network | Fault::PacketLoss | Fault::OneLink => Some(Resource::Network),
+            Fault::Network | Fault::Rack | Fault::PacketLoss | Fault::OneLink => Some(Resource::Network),
             Fault::Cpu | Fault::OneCore => Some(Resource::Cpu),
             Fault::Restart => None,
         }
@@ -64,18 +68,24 @@ struct Phase<'a> {
 
 /// Slows down some nodes of a quiescent cluster under load, and lets them recover. Fails with what has gone wrong.
 pub(super) fn serve_with_slow_nodes(world: &mut World) -> Result<(), String> {
-    use Fault::{Cpu, FlappingLog, Log, Network, OneCore, OneLink, PacketLoss, Reads, Restart};
+    use Fault::{Cpu, FlappingLog, Log, Network, OneCore, OneLink, PacketLoss, Rack, Reads, Restart, StallingLog};
     let mut faulty = world.cluster.members();
     let nodes = faulty.len();
-    let rng = &mut world.cluster.env.rng;
-    let is_minority = rng.per_mille(800);
-    let fault = rng.pick(if is_minority {
-        &[Log, FlappingLog, Reads, Network, PacketLoss, Cpu, OneCore, Restart]
+    let Env { rng, config, .. } = &mut world.cluster.env;
+    let is_minority = config.has_racks || rng.per_mille(800);
+    let fault = rng.pick(if config.has_racks {
+        &[Rack, Rack, Network]
+    } else if is_minority {
+        &[Log, FlappingLog, StallingLog, Reads, Network, PacketLoss, Cpu, OneCore, Restart]
     } else {
-        &[Log, Network, Cpu, OneLink]
+        &[Log, StallingLog, Network, Cpu, OneLink]
     });
+    if fault == Rack {
+        let rack = config.zone_of(rng.index(nodes));
+        faulty.retain(|node| config.zone_of(*node) == rack);
+    }
     let count = match fault {
-        OneLink => 2,
+        Rack | OneLink => 2,
         _ if is_minority => 1 + rng.index((nodes - 1) / 2),
         _ => nodes - rng.index(nodes.div_ceil(2)),
     };
@@ -131,6 +141,12 @@ impl Phase<'_> {
             let slowdown = &mut env.endpoints[index].slowdown;
             match self.fault {
                 Fault::Log | Fault::FlappingLog => nodes[index].store.fsync_delay = 2 * delay,
+                Fault::StallingLog => nodes[index].store.fsync_stall = 3 * delay,
+                Fault::Rack => {
+                    for other in (0..nodes.len()).filter(|other| !self.faulty.contains(other)) {
+                        env.network.slow.extend([((index, other), delay / 2), ((other, index), delay / 2)]);
+                    }
+                }
                 Fault::Reads => *slowdown = is_on.then_some(Slowdown::Reads(delay)),
                 Fault::PacketLoss => *slowdown = is_on.then_some(Slowdown::PacketLoss),
                 Fault::Cpu => *slowdown = quota(None),
@@ -205,6 +221,10 @@ impl Phase<'_> {
                 let slowness = member.filter(|member| member.is_demoted).and_then(|member| member.slowness);
                 if slowness.is_none_or(|slowness| slowness.resource != self.fault.resource()) {
                     return Err(format!("n{observer} has not demoted n{node} for it: {slowness:?}"));
+                }
+                if self.fault == Fault::StallingLog && slowness.is_some_and(|slowness| slowness.lag() < 2 * self.delay)
+                {
+                    return Err(format!("n{node} understates its stalls: {slowness:?}"));
                 }
             }
         }

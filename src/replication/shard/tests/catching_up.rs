@@ -11,6 +11,7 @@ use crate::ring::ReplicationConfig;
 const ROUND_TRIP: Duration = Duration::from_millis(100);
 
 const FAST: LoadSample = LoadSample {
+    background_bytes: 0,
     cpu_time: Duration::ZERO,
     replies: 1_000,
     slow: 0,

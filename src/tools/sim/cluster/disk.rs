@@ -34,6 +34,8 @@ pub(crate) struct SimStorage {
     pub is_full: bool,
     /// Additional latency of each fsync.
     pub fsync_delay: Duration,
+    /// Additional latency of the fsyncs that start in this first part of a second.
+    pub fsync_stall: Duration,
     /// Whether the I/O threads hang, so that reads, scans and flushes do not complete.
     pub is_hung: bool,
     /// Whether reads of the running process fail with `EIO`.
@@ -145,7 +147,9 @@ impl SimStorage {
 
     pub(crate) fn fsync_latency(&self, env: &mut Env) -> Duration {
         let latency = env.config.fsync_latency;
-        env.rng.duration(latency, 2 * latency) + env.rng.duration(self.fsync_delay / 2, self.fsync_delay)
+        let is_stalled = Duration::from_micros(env.now.0 % 1_000_000) < self.fsync_stall;
+        let stall = if is_stalled { self.fsync_stall } else { Duration::ZERO };
+        stall + env.rng.duration(latency, 2 * latency) + env.rng.duration(self.fsync_delay / 2, self.fsync_delay)
     }
 
     /// Simulates a power failure: only some of the writes in flight survive.

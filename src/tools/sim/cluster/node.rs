@@ -86,7 +86,7 @@ impl SimNode {
             index,
             name: name.to_owned(),
             cores,
-            zone: env.config.regions.map(|regions| regions.zone_of(index)),
+            zone: env.config.zone_of(index),
             data_dir_id: u128::from(env.rng.next_u64()),
             boot_count: 0,
             boot_id: 0,

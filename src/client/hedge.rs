@@ -47,8 +47,8 @@ struct HedgeState {
     /// Each node's mean latency for writes, without the known network time. `nodes` tracks only reads, which say
     /// nothing about fsyncs, or about round trips to a region that only writes have to reach.
     write_latencies: BTreeMap<NodeId, Duration>,
-    /// Time of the last hedged request.
-    hedged_at: Micros,
+    /// Time of the last successful response.
+    succeeded_at: Micros,
     /// No probe is sent before this time.
     probe_at: Micros,
 }
@@ -65,8 +65,8 @@ pub(super) struct HedgePlan {
 }
 
 impl Hedger {
-    /// Creates a hedger whose budget for hedging around slow nodes is `percent` of all requests, plus one request per
-    /// second. 0 disables hedging.
+    /// Creates a hedger whose budget for hedging around slow nodes is `percent` of all requests, or one request per
+    /// second if that is more. 0 disables hedging.
     pub(super) fn new(percent: u8) -> Hedger {
         Hedger { is_enabled: percent > 0, started: Instant::now(), state: Mutex::new(HedgeState::new(percent)) }
     }
@@ -176,7 +176,7 @@ impl Hedger {
         let now = self.now();
         let mut state = self.state();
         let is_unresponsive = state.nodes.unresponsive_for(peer(slow), now) >= PING_TIMEOUT;
-        is_unresponsive || (!state.nodes.is_saturated(peer(other), now) && state.take_hedge(now))
+        is_unresponsive || (!state.nodes.is_saturated(peer(other), now) && state.budget.try_acquire())
     }
 
     /// Records a node's response in the latency statistics and the hedge budget, and returns it. `due_at` is the time
@@ -194,7 +194,8 @@ impl Hedger {
             state.record_write(node, due_at.elapsed());
         }
         if !matches!(response, ClientResponse::Single(Err(_))) {
-            state.budget.on_success();
+            let pause = now.since(std::mem::replace(&mut state.succeeded_at, now));
+            state.budget.on_success_after(pause);
         }
         if let ClientResponse::Single(Ok(reply)) = response
             && reply.quorum_mut().is_some_and(|report| report.saturated)
@@ -219,7 +220,7 @@ impl HedgeState {
             nodes: PeerTracker::default(),
             budget: HedgeBudget::new(percent),
             write_latencies: BTreeMap::new(),
-            hedged_at: Micros(0),
+            succeeded_at: Micros(0),
             probe_at: Micros(0),
         }
     }
@@ -231,16 +232,6 @@ impl HedgeState {
         *mean = (7 * *mean + latency) / 8;
     }
 
-    /// Takes one hedge from the budget. A client with little traffic earns almost no budget and could not hedge when a
-    /// node stalls, so one hedge per second is always allowed, as in Finagle's retry budget.
-    fn take_hedge(&mut self, now: Micros) -> bool {
-        let is_allowed = self.budget.try_acquire() || now.since(self.hedged_at) >= Duration::from_secs(1);
-        if is_allowed {
-            self.hedged_at = now;
-        }
-        is_allowed
-    }
-
     fn plan(
         &mut self,
         request: &ClientRequest,
@@ -249,7 +240,7 @@ impl HedgeState {
         time_left: Duration,
         now: Micros,
     ) -> HedgePlan {
-        let delay = self.nodes.hedge_delay(replicas.iter().map(|replica| peer(*replica)));
+        let delay = self.nodes.hedge_delay();
         let hedge_after = match request {
             // Leave half of the timeout for the second node.
             ClientRequest::Single(Request::Get(get)) if get.options.timeout_ms > 0 => {
@@ -404,8 +395,7 @@ mod tests {
             options: Default::default(),
         }));
         let is_hedged = async |millis, deadline_ms| {
-            // An idle client may hedge every request.
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            hedger.state().budget.on_success_after(Duration::from_secs(1));
             let first = async {
                 tokio::time::sleep(Duration::from_millis(millis)).await;
                 Ok(ClientResponse::Single(Ok(Reply::Write(WriteResult::default()))))
@@ -441,15 +431,6 @@ mod tests {
         assert!(is_hedged(170, 5_000).await, "another replica is much faster");
         hedger.forget(B);
         assert!(!is_hedged(170, 5_000).await, "that replica is gone");
-    }
-
-    #[test]
-    fn idle_client_may_hedge_once_per_second() {
-        let mut state = HedgeState::new(2);
-        assert!(!state.take_hedge(Micros(999_999)));
-        let later = Micros(2_500_000);
-        assert_eq!([(); 2].map(|()| state.take_hedge(later)), [true, false]);
-        assert!(!state.take_hedge(Micros(3_000_000)) && state.take_hedge(Micros(3_500_000)));
     }
 
     #[test]

@@ -4,6 +4,8 @@
 //! exempt from the budget. If it is merely slow, the hedge does add load, which could push a busy cluster into
 //! overload. Such hedges therefore cost tokens, which successful requests earn, as in gRPC's retry throttling.
 
+use std::time::Duration;
+
 /// Capacity of the bucket, in hedges. It is large enough to cover the burst at the start of a failure.
 const MAX_BURST: u32 = 128;
 
@@ -28,6 +30,14 @@ impl HedgeBudget {
     #[inline]
     pub fn on_success(&mut self) {
         self.tokens = (self.tokens + self.percent).min(MAX_BURST * COST);
+    }
+
+    /// Adds the tokens for a successful request that follows the previous one after `pause`. It earns at least one
+    /// hedge per second of that pause, up to one, as in Finagle's retry budget. A client with little traffic could
+    /// otherwise hedge almost nothing.
+    pub fn on_success_after(&mut self, pause: Duration) {
+        let for_pause = (COST * pause.min(Duration::from_secs(1)).as_millis() as u32) / 1_000;
+        self.tokens = (self.tokens + self.percent.max(for_pause)).min(MAX_BURST * COST);
     }
 
     /// Takes the tokens for one hedge. Returns false if there are too few.
@@ -58,6 +68,17 @@ mod tests {
         assert_eq!(hedges_after(&mut budget, 0), 0, "the budget starts empty");
         assert_eq!(hedges_after(&mut budget, 100), 5);
         assert_eq!(hedges_after(&mut budget, 100_000), 128);
+    }
+
+    #[test]
+    fn quiet_client_earns_one_hedge_per_second() {
+        for (pause_ms, hedges) in [(1, 2), (100, 10), (5_000, 100)] {
+            let mut budget = HedgeBudget::new(2);
+            for _ in 0..100 {
+                budget.on_success_after(Duration::from_millis(pause_ms));
+            }
+            assert_eq!(hedges_after(&mut budget, 0), hedges);
+        }
     }
 
     #[test]

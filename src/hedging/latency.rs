@@ -1,4 +1,4 @@
-//! A decaying latency histogram for one peer core, from which the hedge delay is derived.
+//! A decaying latency histogram for one node, from which the hedge delay is derived.
 //!
 //! It records the latency of individual replica responses. A percentile of end-to-end request latency would include
 //! hedged requests, and so grow with each hedge (Scylla issue 3746).
@@ -16,13 +16,10 @@ const FIRST_OCTAVE: u32 = 5;
 /// All counts are halved when their sum reaches this, so that old samples lose weight.
 const MAX_SAMPLES: u32 = 1_024;
 
-/// Minimum number of samples for an estimate of the p99.
-const MIN_SAMPLES: u32 = 64;
-
-/// Number of samples between recomputations of the p99.
+/// Number of samples between recomputations of the p99. The first ones each cause one.
 const RECOMPUTE_INTERVAL: u32 = 32;
 
-/// The latency histogram of one peer core.
+/// The latency histogram of one node.
 #[derive(Clone, Debug)]
 pub(crate) struct LatencyTracker {
     counts: [u16; BUCKETS],
@@ -37,26 +34,29 @@ impl Default for LatencyTracker {
 }
 
 impl LatencyTracker {
-    /// Records the latency of one response.
-    pub(crate) fn on_response(&mut self, latency: Duration) {
+    /// Records the latency of one response, and returns whether that has changed the p99.
+    pub(crate) fn on_response(&mut self, latency: Duration) -> bool {
         self.counts[bucket(latency)] += 1;
         self.samples += 1;
         if self.samples == MAX_SAMPLES {
             self.counts = self.counts.map(|count| count / 2);
             self.samples = self.counts.iter().map(|count| u32::from(*count)).sum();
         }
-        if self.samples >= MIN_SAMPLES && self.samples.is_multiple_of(RECOMPUTE_INTERVAL) {
+        let previous = self.p99;
+        if self.samples < RECOMPUTE_INTERVAL || self.samples.is_multiple_of(RECOMPUTE_INTERVAL) {
             self.p99 = self.percentile_99();
         }
+        self.p99 != previous
     }
 
-    /// Returns the 99th percentile, or [`DEFAULT_HEDGE_DELAY`] with fewer than [`MIN_SAMPLES`] samples.
+    /// Returns the 99th percentile, or [`DEFAULT_HEDGE_DELAY`] before the first sample.
     pub(crate) fn p99(&self) -> Duration {
         self.p99
     }
 
     fn percentile_99(&self) -> Duration {
-        let mut slower = self.samples / 100;
+        // From ten samples on, rounding up leaves out a single outlier, such as the first read of a connection.
+        let mut slower = (self.samples + 90) / 100;
         for (bucket, count) in self.counts.iter().enumerate().rev() {
             match slower.checked_sub(u32::from(*count)) {
                 Some(left) => slower = left,
@@ -95,8 +95,9 @@ mod tests {
     #[test]
     fn p99_follows_the_slowest_percent() {
         let mut latency = LatencyTracker::default();
-        for n in 0..MIN_SAMPLES {
-            assert_eq!(latency.p99(), DEFAULT_HEDGE_DELAY, "unknown after {n} samples");
+        assert_eq!(latency.p99(), DEFAULT_HEDGE_DELAY);
+        latency.on_response(Duration::from_millis(30));
+        for _ in 0..9 {
             latency.on_response(Duration::from_micros(300));
         }
         assert_eq!(latency.p99(), Duration::from_micros(320));

@@ -1,13 +1,14 @@
 //! Latency-aware replica selection, similar to Cassandra's dynamic snitch: which replicas to ask first, and when to
 //! hedge.
 //!
-//! Peers are tracked per core, so that a slow core cannot hide in its node's average. A replica is healthy, slow or
+//! Health is tracked per core, so that a slow core cannot hide in its node's average. A replica is healthy, slow or
 //! unresponsive. Latency differences between healthy replicas at the same distance are ignored, or else all
-//! coordinators would herd to the same replica and make it slow.
+//! coordinators would herd to the same replica and make it slow. All replicas share one hedge delay, which is therefore
+//! known after the first few reads, however large the cluster is.
 //!
 //! All times here exclude the round trips to distant nodes, so that distance is not mistaken for failure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sloop_wire::ring::Partition;
@@ -31,13 +32,17 @@ pub type PeerCore = (NodeId, CoreId);
 #[derive(Debug, Default)]
 pub struct PeerTracker {
     cores: BTreeMap<PeerCore, Peer>,
+    /// The read latency of each node that has responded to a read.
+    latencies: BTreeMap<NodeId, LatencyTracker>,
+    /// The nodes at other sites.
+    distant: BTreeSet<NodeId>,
+    /// The 33rd percentile of [`PeerTracker::p99s`].
+    baseline_p99: Option<Duration>,
     ignores_delays: bool,
 }
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// The core's read latency.
-    latency: LatencyTracker,
     /// Whether the connection was lost and has not been reestablished.
     is_disconnected: bool,
     /// The earliest time at which a response could arrive, counting only requests since the core's last response.
@@ -77,8 +82,6 @@ pub struct Rank {
     pub is_behind: bool,
     proximity: Proximity,
     tie_breaker: u64,
-    /// The replica's p99 read latency.
-    pub p99: Duration,
 }
 
 impl Rank {
@@ -92,7 +95,6 @@ impl Rank {
         is_behind: true,
         proximity: Proximity::Remote,
         tie_breaker: 0,
-        p99: DEFAULT_HEDGE_DELAY,
     };
 }
 
@@ -115,22 +117,50 @@ impl PeerTracker {
     /// Records that a request was rejected as timed out. An unresponsive core stays so, because another core of its
     /// node may have responded on its behalf.
     pub fn on_timeout(&mut self, peer: PeerCore, now: Instant) {
-        match self.cores.get_mut(&peer) {
-            Some(known) if known.health(now) == Health::Unresponsive => known.forget_at = Some(now + PEER_COOLDOWN),
-            _ => self.on_response(peer, None),
+        if self.health(peer, now) == Health::Unresponsive {
+            self.cores.entry(peer).or_default().forget_at = Some(now + PEER_COOLDOWN);
+        } else {
+            self.on_response(peer, None);
         }
     }
 
     /// Records a response. `latency` is given for reads only, and excludes the round trips.
-    pub fn on_response(&mut self, peer: PeerCore, latency: Option<Duration>) {
-        let peer = self.cores.entry(peer).or_default();
+    pub fn on_response(&mut self, (node, core): PeerCore, latency: Option<Duration>) {
+        let peer = self.cores.entry((node, core)).or_default();
         peer.waiting_since = None;
         peer.is_disconnected = false;
         if let Some(latency) = latency {
-            peer.latency.on_response(latency);
             peer.slowness = peer.slowness.saturating_sub(1);
             peer.is_slow &= peer.slowness > 0;
+            if self.latencies.entry(node).or_default().on_response(latency) {
+                self.update_baseline_p99();
+            }
         }
+    }
+
+    fn update_baseline_p99(&mut self) {
+        let mut p99s = Vec::from_iter(self.p99s());
+        p99s.sort_unstable();
+        self.baseline_p99 = p99s.get(p99s.len().saturating_sub(1) / 3).copied();
+    }
+
+    /// Returns the p99 read latency of each node that has responded to a read. Distant nodes have more jitter, so they
+    /// count only if there are no others.
+    pub fn p99s(&self) -> impl Iterator<Item = Duration> {
+        let has_near = self.latencies.keys().any(|node| !self.distant.contains(node));
+        let counted = self.latencies.iter().filter(move |(node, _)| !has_near || !self.distant.contains(node));
+        counted.map(|(_, latency)| latency.p99())
+    }
+
+    /// Takes the round-trip time of each member, and forgets the latencies of all other nodes.
+    pub fn set_members(&mut self, rtts: &BTreeMap<NodeId, Duration>) {
+        self.latencies.retain(|node, _| rtts.contains_key(node));
+        self.distant = rtts.iter().filter(|(_, rtt)| !rtt.is_zero()).map(|(node, _)| *node).collect();
+        self.update_baseline_p99();
+    }
+
+    fn p99(&self, node: NodeId) -> Duration {
+        self.latencies.get(&node).map_or(DEFAULT_HEDGE_DELAY, LatencyTracker::p99)
     }
 
     /// Records that a peer core has not responded to a read within the hedge delay.
@@ -172,6 +202,8 @@ impl PeerTracker {
     /// Forgets everything about a node.
     pub fn remove(&mut self, node: NodeId) {
         self.cores.retain(|(other, _), _| *other != node);
+        self.latencies.remove(&node);
+        self.update_baseline_p99();
     }
 
     /// Returns true unless the peer core is known to be disconnected.
@@ -195,18 +227,14 @@ impl PeerTracker {
         self.cores.get(&peer).is_some_and(|peer| peer.is_slow)
     }
 
-    /// Returns the health and p99 read latency of a node's worst core.
+    /// Returns the health of a node's worst core, and the node's p99 read latency.
     pub fn worst(&self, node: NodeId, now: Instant) -> (Health, Duration) {
-        let cores = self.cores.iter().filter(|((other, _), _)| *other == node);
-        cores
-            .map(|(_, peer)| (peer.health(now), peer.latency.p99()))
-            .max()
-            .unwrap_or((Health::Healthy, DEFAULT_HEDGE_DELAY))
+        (self.cores_of(node).map(|peer| self.health(peer, now)).max().unwrap_or(Health::Healthy), self.p99(node))
     }
 
     /// Returns the health of a peer core.
     pub fn health(&self, peer: PeerCore, now: Instant) -> Health {
-        self.cores.get(&peer).map_or(Health::Healthy, |peer| peer.health(now))
+        self.cores.get(&peer).map_or(Health::Healthy, |known| known.health(now, || self.p99(peer.0)))
     }
 
     /// Ranks a peer core among the replicas of a partition. Healthy replicas that are equally near have a different but
@@ -220,10 +248,10 @@ impl PeerTracker {
         now: Instant,
     ) -> Rank {
         let known = self.cores.get(&peer);
-        let health = known.map_or(Health::Healthy, |known| known.health(now));
-        let p99 = known.map_or(DEFAULT_HEDGE_DELAY, |known| known.latency.p99());
+        let p99 = || self.p99(peer.0);
+        let health = known.map_or(Health::Healthy, |known| known.health(now, p99));
         let (delay, tie_breaker) = match health {
-            Health::Slow => (rtt + p99, u64::try_from(p99.as_micros()).unwrap_or(u64::MAX)),
+            Health::Slow => (rtt + p99(), u64::try_from(p99().as_micros()).unwrap_or(u64::MAX)),
             Health::Healthy | Health::Unresponsive => (rtt, shuffle_key(peer.0, partition)),
         };
         Rank {
@@ -235,39 +263,32 @@ impl PeerTracker {
             is_behind: false,
             proximity,
             tie_breaker,
-            p99,
         }
     }
 
-    /// Returns the [`hedge_delay`] for a read from these peer cores.
-    pub fn hedge_delay(&self, peers: impl Iterator<Item = PeerCore>) -> Duration {
-        hedge_delay(peers.map(|peer| self.cores.get(&peer).map_or(DEFAULT_HEDGE_DELAY, |peer| peer.latency.p99())))
+    /// Returns the hedge delay for a read: the 33rd percentile of the nodes' p99 latencies, clamped between
+    /// [`MIN_HEDGE_DELAY`] and [`MAX_HEDGE_DELAY`]. A slow network raises the delay, but a slow minority does not.
+    pub fn hedge_delay(&self) -> Duration {
+        self.baseline_p99.unwrap_or(DEFAULT_HEDGE_DELAY).clamp(MIN_HEDGE_DELAY, MAX_HEDGE_DELAY)
     }
 }
 
 impl Peer {
-    /// Returns how long the core may go without any response before it counts as unresponsive.
-    fn timeout(&self) -> Duration {
-        (2 * self.latency.p99()).clamp(DEFAULT_HEDGE_DELAY, STRAGGLER_TIMEOUT)
-    }
-
     fn waiting_since(&self, now: Instant) -> Option<Instant> {
         if self.forget_at.is_some_and(|forget_at| now >= forget_at) { None } else { self.waiting_since }
     }
 
-    fn health(&self, now: Instant) -> Health {
-        match self.waiting_since(now) {
-            Some(since) if now.since(since) > self.timeout() => Health::Unresponsive,
-            _ if self.is_slow => Health::Slow,
-            _ => Health::Healthy,
+    /// Returns the health of the core. It is unresponsive after twice the `p99` of its node, within bounds.
+    fn health(&self, now: Instant, p99: impl Fn() -> Duration) -> Health {
+        let waited = self.waiting_since(now).map_or(Duration::ZERO, |since| now.since(since));
+        if waited > DEFAULT_HEDGE_DELAY && waited > STRAGGLER_TIMEOUT.min(2 * p99()) {
+            Health::Unresponsive
+        } else if self.is_slow {
+            Health::Slow
+        } else {
+            Health::Healthy
         }
     }
-}
-
-/// Returns the hedge delay for a read: the lowest p99 latency of its replicas, clamped between [`MIN_HEDGE_DELAY`] and
-/// [`MAX_HEDGE_DELAY`]. A slow network raises the delay, but one slow replica does not.
-pub fn hedge_delay(p99s: impl Iterator<Item = Duration>) -> Duration {
-    p99s.min().unwrap_or(DEFAULT_HEDGE_DELAY).clamp(MIN_HEDGE_DELAY, MAX_HEDGE_DELAY)
 }
 
 /// Returns a pseudorandom sort key for a healthy replica, which is the same on all nodes and differs by partition.
@@ -371,9 +392,35 @@ mod tests {
         let mut peers = PeerTracker::default();
         respond(&mut peers, A, 100, Duration::from_millis(3));
         respond(&mut peers, B, 100, Duration::from_millis(500));
-        let delay = peers.hedge_delay([A, B].into_iter());
+        let delay = peers.hedge_delay();
         assert!((3..5).contains(&delay.as_millis()), "{delay:?}");
-        assert_eq!(peers.hedge_delay(std::iter::empty()), DEFAULT_HEDGE_DELAY);
+        peers.remove(A.0);
+        assert_eq!(peers.hedge_delay(), MAX_HEDGE_DELAY);
+    }
+
+    #[test]
+    fn distant_and_removed_nodes_do_not_decide_the_hedge_delay() {
+        let mut peers = PeerTracker::default();
+        for node in 0..7 {
+            respond(&mut peers, (NodeId(node), CoreId(0)), 1, if node == 0 { FAST } else { Duration::from_millis(20) });
+        }
+        let mut rtts = BTreeMap::from_iter((0..7).map(|node| (NodeId(node), Duration::from_millis(80 * node))));
+        peers.set_members(&rtts);
+        assert_eq!(peers.hedge_delay(), MIN_HEDGE_DELAY);
+        rtts.remove(&NodeId(0));
+        peers.set_members(&rtts);
+        assert_eq!(peers.hedge_delay().as_millis(), 20);
+    }
+
+    #[test]
+    fn first_reads_give_the_hedge_delay_for_all_nodes_and_cores() {
+        let mut peers = PeerTracker::default();
+        assert_eq!(peers.hedge_delay(), DEFAULT_HEDGE_DELAY);
+        for node in 0..30 {
+            let latency = if node % 3 == 1 { Duration::from_millis(40) } else { FAST };
+            peers.on_response((NodeId(node), CoreId(node as u16 % 16)), Some(latency));
+            assert_eq!(peers.hedge_delay(), MIN_HEDGE_DELAY);
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_hedging::peers::{Rank, hedge_delay};
+use sloop_hedging::peers::Rank;
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{Instant, NodeId};
 use smallvec::SmallVec;
@@ -83,11 +83,11 @@ impl Fanout {
         usize::from(self.quorum.needed()) - usize::from(reads_locally)
     }
 
-    /// Ranks the candidate replicas, and returns the hedge delay for a single-key read from them, without round trips.
+    /// Ranks the candidate replicas.
     ///
     /// Replicas that are down, have lost their data or are outside a local quorum count as failed, so a request without
     /// enough candidates fails immediately.
-    pub(super) fn select_replicas(&mut self, state: &ShardState, reads_locally: bool) -> Duration {
+    pub(super) fn select_replicas(&mut self, state: &ShardState, reads_locally: bool) {
         let view = &*state.view;
         let ranked = rank_remote_replicas(state, self.partition, |replica| {
             (!self.is_regional || view.is_in_local_region(&view.layout, replica))
@@ -99,7 +99,6 @@ impl Fanout {
         for _ in ranked.len()..remote_replicas {
             self.quorum.on_failed();
         }
-        hedge_delay(ranked.iter().map(|(rank, _)| rank.p99))
     }
 
     /// Takes the best remaining candidate, to which the caller must send a request.
@@ -170,12 +169,4 @@ fn rank_remote_replicas(
     }
     ranked.sort_unstable();
     ranked
-}
-
-/// Returns the hedge delay for reads of a partition and the p99 latency of its fastest remote replica, or `None` if no
-/// remote replica is available.
-pub(crate) fn read_hedge_delay(state: &ShardState, partition: Partition) -> Option<(Duration, Duration)> {
-    let ranked = rank_remote_replicas(state, partition, |replica| state.verdict(partition, replica) < Verdict::Down);
-    let fastest = ranked.iter().map(|(rank, _)| rank.p99).min()?;
-    Some((hedge_delay(std::iter::once(fastest)), fastest))
 }

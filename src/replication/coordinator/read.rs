@@ -4,8 +4,6 @@
 //!
 //! Some writes start with a read: see [`PendingWrite::reads_first`].
 
-use std::time::Duration;
-
 use sloop_wire::message::{
     Get, QuorumReport, ReadResult, Reply, RequestOptions, ServerError, VersionInfo, VersionList,
 };
@@ -52,7 +50,6 @@ pub(super) struct Read {
     /// For each replica, when it was last proven in sync with the local one. The proofs are captured when the read
     /// starts, because a later proof says nothing about data that was read earlier.
     sync_proofs: Proofs,
-    hedge_delay: Duration,
     /// Number of hedges sent in place of unresponsive replicas, which are exempt from the hedge budget.
     unbudgeted_hedges: usize,
     /// The time halfway to the deadline, after which every replica that has not responded counts as unresponsive.
@@ -104,7 +101,6 @@ impl Read {
             remote_error: None,
             deferred_requests: None,
             sync_proofs: Proofs::new(),
-            hedge_delay: Duration::ZERO,
             unbudgeted_hedges: 0,
             halfway_to_deadline: Instant::default(),
             extra_replica_until: None,
@@ -205,7 +201,7 @@ impl Read {
 
     /// Selects the other replicas, and asks up to `count` of them.
     fn ask_replicas(&mut self, cx: &mut RequestContext, reads_locally: bool, count: usize) {
-        self.hedge_delay = self.fanout.select_replicas(cx.state, reads_locally);
+        self.fanout.select_replicas(cx.state, reads_locally);
         // The timer is needed even if all candidates are asked, since it also finds the slow ones.
         let has_candidates = !self.fanout.candidates.is_empty();
         for _ in 0..count.min(self.fanout.candidates.len()) {
@@ -351,7 +347,7 @@ impl Read {
     }
 
     fn set_timer(&mut self, cx: &mut RequestContext, hedges: bool) {
-        let hedge_at = hedges.then(|| self.fanout.hedge_at(cx.now(), self.hedge_delay));
+        let hedge_at = hedges.then(|| self.fanout.hedge_at(cx.now(), cx.state.peers.hedge_delay()));
         if let Some(next) = [hedge_at, self.options.degrade_at, self.extra_replica_until].into_iter().flatten().min() {
             self.fanout.set_timer(cx, next);
         }

@@ -10,7 +10,6 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use sloop_hedging::peers::hedge_delay;
 use sloop_wire::message::{Get, QuorumReport, ReadResult, Reply, Request};
 use sloop_wire::ring::Partition;
 use sloop_wire::timeouts::PING_INTERVAL;
@@ -54,7 +53,6 @@ struct Read {
     /// Whether a replica cannot confirm it, because of a concurrent write or because its copy is not a vote.
     has_abstention: bool,
     hedged_to: Option<NodeId>,
-    hedge_delay: Duration,
     wake_at: Instant,
     /// The rest of the time is for the proposer.
     halfway_to_deadline: Instant,
@@ -106,7 +104,6 @@ impl Reader {
             confirmed: 0,
             has_abstention: false,
             hedged_to: None,
-            hedge_delay: Duration::ZERO,
             wake_at: now,
             halfway_to_deadline: now + reply_to.arrival.deadline.since(now) / 2,
             losses: state.acceptor_statuses.losses(),
@@ -224,7 +221,6 @@ impl Read {
         let mut ranked: SmallVec<[_; 3]> = others.map(|node| (state.rank(self.partition, node), node)).collect();
         ranked.retain(|(_, node)| state.verdict(self.partition, *node) < Verdict::Silent);
         ranked.sort_unstable_by_key(|ranked| Reverse(*ranked));
-        self.hedge_delay = hedge_delay(ranked.iter().map(|(rank, _)| rank.p99));
         self.unasked = ranked.iter().map(|(_, node)| *node).collect();
     }
 
@@ -252,7 +248,7 @@ impl Read {
         }
         let network_time = self.awaited.iter().map(|node| state.network_time(*node)).max().unwrap_or_default();
         let is_urgent = self.has_abstention || !self.unasked.is_empty();
-        Progress::Waiting(network_time + if is_urgent { self.hedge_delay } else { PING_INTERVAL })
+        Progress::Waiting(network_time + if is_urgent { state.peers.hedge_delay() } else { PING_INTERVAL })
     }
 
     fn ask_next(&mut self, state: &mut ShardState) {

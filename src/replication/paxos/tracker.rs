@@ -105,8 +105,7 @@ impl QuorumTracker {
         if self.unasked.is_empty() {
             return network_time + PING_INTERVAL;
         }
-        let others = self.awaited[1..].iter().chain(&self.unasked);
-        network_time + state.peers.hedge_delay(others.filter_map(|node| state.peer_core((self.partition, *node))))
+        network_time + state.peers.hedge_delay()
     }
 
     /// Hedges a prepare, and gives up on the acceptors that have stopped responding. Only the first hedge needs budget.

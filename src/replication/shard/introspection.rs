@@ -6,7 +6,6 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId};
 
 use super::Shard;
-use crate::coordinator::fanout;
 use crate::coordinator::staleness::own_replica_bound;
 use crate::io::event::SessionKind;
 use crate::limits::MAX_CONCURRENT_SESSIONS;
@@ -57,10 +56,9 @@ impl Shard {
         self.coordinator.has_stragglers_older_than(self.state.now.instant, age)
     }
 
-    /// Returns the hedge delay for reads of a partition and the p99 latency of its fastest remote replica, or `None` if
-    /// no remote replica is available. Both exclude round trips.
-    pub fn read_hedge_delay(&self, partition: Partition) -> Option<(Duration, Duration)> {
-        fanout::read_hedge_delay(&self.state, partition)
+    /// Returns the hedge delay for reads, and the p99 latency of each peer that has served one. Both exclude round trips.
+    pub fn read_hedge_delay(&self) -> (Duration, Vec<Duration>) {
+        (self.state.peers.hedge_delay(), self.state.peers.p99s().collect())
     }
 
     /// Returns the staleness bound for a read of the local replica alone, or `None` if none is proven.

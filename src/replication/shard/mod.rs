@@ -286,7 +286,7 @@ impl Shard {
         }
     }
 
-    /// Returns the health and p99 read latency of a peer's worst core.
+    /// Returns the health of a peer's worst core, and the peer's p99 read latency.
     pub fn health_of(&self, peer: NodeId) -> (Health, Duration) {
         let (health, p99) = self.state.peers.worst(peer, self.state.now.instant);
         (health, p99 + self.state.rtt(peer))

@@ -240,6 +240,7 @@ impl ShardState {
         self.quorums = Quorums::of(&view.layout);
         self.has_data = view.has_data(&view.layout, view.me);
         self.has_distant_members = !view.max_rtt().is_zero();
+        self.peers.set_members(&view.members.iter().map(|member| (member.node, member.rtt)).collect());
         if view.layout.id() != self.view.layout.id() {
             self.sync_proofs.clear(self.now.instant);
         }

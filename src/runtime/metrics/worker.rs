@@ -259,7 +259,7 @@ impl WorkerMetrics {
                 "sloop_peer_requests_dropped_total",
                 "Requests to the peer dropped because the connection was down or full.",
             ),
-            read_p99_seconds: peer.gauge("sloop_peer_read_p99_seconds", "p99 read latency of the peer's slowest core."),
+            read_p99_seconds: peer.gauge("sloop_peer_read_p99_seconds", "p99 read latency of the peer."),
             health: peer.gauge("sloop_peer_health", "0 if the peer is healthy, 1 if slow, 2 if unresponsive."),
         }
     }

@@ -10,7 +10,6 @@ use sloop_replication::Stats;
 use sloop_replication::limits::DEFAULT_HEDGE_PERCENT;
 use sloop_replication::shard::Shard;
 use sloop_wire::message::{Reply, Request};
-use sloop_wire::ring::Partition;
 use sloop_wire::timeouts::DEFAULT_HEDGE_DELAY;
 use sloop_wire::types::{CoreId, Key};
 
@@ -150,16 +149,14 @@ impl SlowNodeIsolation {
     }
 }
 
-/// Checks that a slow replica does not raise the hedge delay. Sampling one partition per shard is enough.
-fn check_hedge_delay(model: &Model, (node, core): (NodeIndex, CoreId), shard: &Shard) -> CheckResult {
-    let mut partitions = (0..model.ring.partitions()).map(Partition);
-    let partition = partitions.find(|partition| model.nodes[node].cores.core_of(*partition) == core);
-    match partition.and_then(|partition| shard.read_hedge_delay(partition)) {
-        Some((delay, fastest)) if delay > fastest.max(MIN_HEDGE_DELAY) => {
-            fail(format!("n{node} has a hedge delay of {delay:?}, but the fastest replica's p99 is {fastest:?}"))
-        }
-        _ => Ok(()),
+/// Checks that slow replicas do not raise the hedge delay unless they are most of the peers.
+fn check_hedge_delay(node: NodeIndex, shard: &Shard) -> CheckResult {
+    let (delay, p99s) = shard.read_hedge_delay();
+    let faster = p99s.iter().filter(|p99| delay > MIN_HEDGE_DELAY.max(**p99)).count();
+    if faster > 0 && 3 * faster >= p99s.len() {
+        return fail(format!("n{node} has a hedge delay of {delay:?}, but the p99s of its peers are {p99s:?}"));
     }
+    Ok(())
 }
 
 impl Invariant for SlowNodeIsolation {
@@ -167,7 +164,7 @@ impl Invariant for SlowNodeIsolation {
         match observation {
             Observation::Replied { call, outcome: Ok(Reply::Read(_)) } => self.on_reply(model, now, call),
             Observation::Tick { node, core, shard, stats, .. } => {
-                check_hedge_delay(model, (*node, *core), shard)?;
+                check_hedge_delay(*node, shard)?;
                 return self.check(now, (*node, *core), stats.hedges_denied_budget);
             }
             _ => {}

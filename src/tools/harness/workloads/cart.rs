@@ -3,10 +3,14 @@
 //! A cart is a grow-only set of changes, `+item` for an addition and `-item id` for a removal, where the unique `id`
 //! makes all written values distinct. Siblings merge to the union of their changes, so no item is added twice and no
 //! removed item reappears. Each client also checks that it reads its own writes.
+//!
+//! Carts with a TTL have fields instead. Each belongs to one client, which fills it, and then checks out or abandons it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
+use sloop_checker::Patch;
 use sloop_client::{Entry, Key, Value};
 
 use crate::worker::Worker;
@@ -22,6 +26,8 @@ pub struct Carts {
     pub prefix: String,
     /// Whether to check read-your-writes, which holds if R + W > N.
     pub is_checked: bool,
+    /// The time to live of a cart after its last change.
+    pub ttl: Option<Duration>,
 }
 
 pub(crate) struct Client {
@@ -36,6 +42,8 @@ struct CartState {
     generation: u32,
     /// The changes of this client that were acknowledged.
     acknowledged: BTreeSet<String>,
+    /// Number of steps taken with a cart that has fields.
+    steps: u32,
 }
 
 impl Client {
@@ -46,6 +54,14 @@ impl Client {
     pub(super) async fn step(&mut self, worker: &mut Worker) {
         let index = worker.rng.below(self.config.count);
         let cart = self.carts.entry(index).or_default();
+        if let Some(ttl) = self.config.ttl {
+            let key = format!("{}{}.{index}.{}", self.config.prefix, worker.id(), cart.generation);
+            cart.steps += 1;
+            if !shop(worker, &Key::new(key).expect("the key is short"), ttl, cart.steps).await {
+                *cart = CartState { generation: cart.generation + 1, ..CartState::default() };
+            }
+            return;
+        }
         let key = Key::new(format!("{}{index}.{}", self.config.prefix, cart.generation)).expect("the key is short");
         let Ok((entry, context)) = worker.read(&key).await else { return };
         let mut changes = merge_siblings(&entry);
@@ -69,6 +85,29 @@ impl Client {
             cart.acknowledged.insert(change);
         }
     }
+}
+
+/// Takes the next step with a cart that has fields. Returns whether the customer continues shopping.
+async fn shop(worker: &mut Worker, key: &Key, ttl: Duration, step: u32) -> bool {
+    let (counter, amount) = Patch::nth_add(step);
+    let item = format!("item-{}", worker.rng.below(8));
+    let mut patch = Patch { key_ttl_ms: u64::try_from(ttl.as_millis()).ok(), ..Patch::default() };
+    let choice = worker.rng.below(10);
+    match choice {
+        0 => {
+            if let Ok((_, context)) = worker.read(key).await {
+                let _ = worker.write(key, None, context).await;
+            }
+            return false;
+        }
+        1 => patch.remove.extend([item, counter]),
+        _ => {
+            patch.set.insert(item, worker.unique_id());
+            patch.add.insert(counter, amount);
+        }
+    }
+    let _ = worker.patch(key, patch).await;
+    choice < 9
 }
 
 /// Returns a change that removes an item or adds a new one.

@@ -163,7 +163,7 @@ pub struct ClientSpec {
     /// Number of keys in a workload. They are preloaded before the run.
     pub keys: u64,
     pub value_size: Sweep<Size>,
-    /// Time to live of each value; by default, values never expire.
+    /// Time to live of each value, or of each cart; by default, they never expire.
     pub ttl: Option<Time>,
     /// The key distribution: `uniform`, `zipfian`, `latest` or `recent`.
     pub distribution: Option<String>,

@@ -60,7 +60,7 @@ fn quick_soak_overrides_times_and_assertions() {
         let last_fault = experiment.faults.last().unwrap().get_ref().at;
         format!("{ttl}, {grace}, {last_fault}, {} assertions", experiment.assertions.len())
     };
-    assert_eq!(summary(&experiment), "1m, 12m, 22m, 6 assertions");
+    assert_eq!(summary(&experiment), "1m, 12m, 43m, 6 assertions");
     assert_eq!(summary(&experiment.quick()), "2s, 3s, 10s, 2 assertions");
 }
 

@@ -101,7 +101,7 @@ fn check_clients(clients: &ClientSpec) -> Result<(), String> {
     reject_if(&[
         (*raw && clients.workload.is_none(), "raw = true: only a workload can use raw connections"),
         (*raw && (has_times || staleness.is_some()), "raw = true: leave out from, until and staleness"),
-        (!raw && clients.ttl.is_some(), "ttl needs raw = true"),
+        (!raw && carts.is_none() && clients.ttl.is_some(), "ttl needs raw = true, or carts"),
         (clients.ttl.is_some_and(|ttl| !(MIN_TTL..=MAX_TTL).contains(&ttl.0)), "ttl: choose 1 ms to 100 years"),
         (clients.local && clients.quorum.is_some(), "local = true: leave out quorum"),
         (!raw && has_percent, "a rate in percent needs raw = true"),

@@ -42,7 +42,12 @@ impl ClientSpec {
             return ClientWorkload::Script(Arc::new(Script { steps, times: self.times }));
         }
         if let Some(count) = self.carts {
-            return ClientWorkload::Carts(Arc::new(Carts { count, prefix, is_checked }));
+            return ClientWorkload::Carts(Arc::new(Carts {
+                count,
+                prefix,
+                is_checked,
+                ttl: self.ttl.map(|ttl| ttl.0),
+            }));
         }
         let delays = self.read_after.iter().map(|time| time.0).collect();
         ClientWorkload::ReadAfterWrite(Arc::new(ReadAfterWrite {

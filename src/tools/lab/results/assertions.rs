@@ -124,7 +124,7 @@ fn metric_growths(result: &ExperimentResult, filter: &Filter, metric: &str) -> V
         for (node, points) in run.metric_by_node(metric) {
             let is_wanted = filter.get(&Dimension::Node).is_none_or(|wanted| is_one_of(node, wanted));
             if is_wanted {
-                let growth = growth(&points, seconds, Statistic::Peak).unwrap_or(f64::INFINITY);
+                let growth = growth(&points, seconds, Statistic::Mean).unwrap_or(f64::INFINITY);
                 growths.push((if case.is_empty() { node.to_owned() } else { format!("{case}, {node}") }, growth));
             }
         }

@@ -129,7 +129,7 @@ fn growth_is_checked_per_node() {
         check_assertions(&result).pop().unwrap()
     };
     let leak = check(assertion);
-    assert!(!leak.passed && leak.detail.starts_with("growth of sloop_keys, %: 50 "), "{leak:?}");
+    assert!(!leak.passed && leak.detail.starts_with("growth of sloop_keys, %: 65 "), "{leak:?}");
     assert!(leak.detail.contains("connections 4, n1)"), "{leak:?}");
     assert!(check(&format!("{assertion}where = {{ node = \"n2\" }}\n")).passed);
 

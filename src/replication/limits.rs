@@ -24,6 +24,10 @@ pub const MAX_PENDING_REQUESTS: usize = 65_536;
 /// Paxos round, so that a hung disk cannot exhaust memory. This is enough for three writes of the maximum size.
 pub const MAX_PENDING_WRITE_BYTES: usize = 32 * 1024 * 1024;
 
+/// The store sees a write only after the current input. One input therefore starts about this many bytes at most of the
+/// writes that have waited for their key, and as many of those that have waited for room.
+pub const MAX_RESUMED_BYTES: usize = 1024 * 1024;
+
 /// Maximum number of large merges on one shard that may wait longer than `PEER_REQUEST_TIMEOUT` for their key to be
 /// read.
 pub const MAX_LONG_WAITING_MERGES: usize = 8;

@@ -90,6 +90,14 @@ pub(super) fn serve_when_loaded(
     }
 }
 
+/// Continues a request that has waited for room in the store, and returns its key.
+pub(super) fn resume(state: &mut ShardState, store: &mut impl LocalStore, requester: Requester) -> Option<Key> {
+    let (reply_to, PendingResponse::Load(request)) = state.pending_responses.remove(requester)? else { return None };
+    let key = request.key().clone();
+    serve_when_loaded(state, store, reply_to, *request);
+    Some(key)
+}
+
 /// Shortens the deadline of a large merge if too many are waiting for the store already. Each holds its values until it
 /// times out, so a hung store would otherwise fill the memory.
 fn limit_wait(state: &ShardState, reply_to: ReplyTo) -> ReplyTo {

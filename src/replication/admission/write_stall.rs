@@ -15,16 +15,13 @@ use crate::limits::MAX_PENDING_WRITE_BYTES;
 use crate::peer::{PeerRequest, peer_request_bytes};
 use crate::state::continuations::{ReplyTo, Requester};
 
-/// The store sees a write only after the current input, so one input may start no more than about this many bytes.
-pub(crate) const MAX_RESUMED_BYTES: usize = 1024 * 1024;
-
 /// A write that is waiting.
 #[derive(Debug)]
 pub(crate) enum Write {
     Client(Box<Request>),
     Peer(SenderState, PeerRequest),
-    /// A patch that the coordinator has started, and still holds.
-    Patch,
+    /// A write that has passed admission control, and is held by the coordinator or as a pending response.
+    Admitted,
 }
 
 impl Write {
@@ -32,7 +29,7 @@ impl Write {
     pub(crate) fn request(&self) -> Option<&Request> {
         match self {
             Write::Client(request) | Write::Peer(_, PeerRequest::Forward(request)) => Some(request),
-            Write::Peer(..) | Write::Patch => None,
+            Write::Peer(..) | Write::Admitted => None,
         }
     }
 }
@@ -78,8 +75,8 @@ impl WriteStall {
     /// Holds a write for up to half of its remaining time.
     pub(crate) fn push(&mut self, now: Instant, reply_to: ReplyTo, write: Write) {
         let bytes = match &write {
-            // Its port or the coordinator has been charged for it.
-            Write::Client(_) | Write::Patch => 0,
+            // Its port or its holder has been charged for it.
+            Write::Client(_) | Write::Admitted => 0,
             Write::Peer(_, request) => REQUEST_BYTES + peer_request_bytes(request),
         };
         let max_delay = write.request().map_or(MAX_WRITE_STALL, max_start_delay).min(MAX_WRITE_STALL);

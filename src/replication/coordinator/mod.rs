@@ -46,7 +46,7 @@ use read::{Read, ReadPurpose};
 use replicate::Replication;
 use sloop_wire::message::{Delete, Get, Put, Refusal, Request, ServerError, WriteMode};
 use sloop_wire::ring::{LayoutId, Partition};
-use sloop_wire::types::{ActorId, Instant, NodeId};
+use sloop_wire::types::{ActorId, Instant, Key, NodeId};
 use write::{Payload, PendingWrite};
 
 use crate::causality::VersionSet;
@@ -70,8 +70,6 @@ pub(super) struct Coordinator {
     read_repairs: Table<Requester, Box<Read>>,
     /// Requests that the current input has taken out of the table, because they restart or enter their next phase.
     ready: VecDeque<(ReplyTo, ActiveRequest, Progress)>,
-    /// Patches that the shard has yet to put into its write stall.
-    stalled_patches: VecDeque<ReplyTo>,
     shared: Shared,
     /// Number of requests forwarded since startup.
     forwarded_count: u64,
@@ -88,7 +86,7 @@ enum ActiveRequest {
     PendingPage(Box<PendingPage>),
     /// The retry of a blind write that is waiting for [`MIN_RETRY_AGE`](sloop_wire::limits::MIN_RETRY_AGE).
     EarlyRetry(Box<PendingWrite>),
-    /// A write that is waiting for the store to load its key, or a patch that is waiting for room in it.
+    /// A write that is waiting for the store to load its key, or to have room for it.
     PendingWrite(Box<PendingWrite>),
     LocalWrite(Box<LocalWrite>),
     Replicate(Box<Replication>),
@@ -198,7 +196,6 @@ impl Coordinator {
             requests: RequestTable::new(seed),
             read_repairs: Table::new(seed),
             ready: VecDeque::new(),
-            stalled_patches: VecDeque::new(),
             shared: Shared::default(),
             forwarded_count: 0,
             operation_id_prefix,
@@ -371,7 +368,8 @@ impl Coordinator {
         }
         // A patch logs all fields of its key, which admission control cannot tell from its size.
         if write.is_patch() && store.is_backlogged() {
-            return self.stall(state, reply_to, Box::new(write));
+            self.insert(state, reply_to, ActiveRequest::PendingWrite(Box::new(write)));
+            return state.stalled_writes.push_back(reply_to);
         }
         match state.newest(&write.spec.key, store.get(&write.spec.key)) {
             Cached::Hit(mut newest) => self.create_version(state, reply_to, write, &mut newest),
@@ -382,32 +380,26 @@ impl Coordinator {
         }
     }
 
-    fn stall(&mut self, state: &mut ShardState, reply_to: ReplyTo, patch: Box<PendingWrite>) {
-        self.insert(state, reply_to, ActiveRequest::PendingWrite(patch));
-        self.stalled_patches.push_back(reply_to);
+    /// Returns where the reply to a request goes, unless it has timed out.
+    pub(super) fn reply_to(&mut self, requester: Requester) -> Option<ReplyTo> {
+        self.requests.get_mut(requester).map(|(reply_to, _)| reply_to)
     }
 
-    /// Returns a patch that has to wait for room in the store. The caller must resume or refuse it.
-    #[inline]
-    pub(super) fn next_stalled_patch(&mut self) -> Option<ReplyTo> {
-        self.stalled_patches.pop_front()
-    }
-
-    /// Continues a stalled patch, and returns about how many bytes it has logged.
-    pub(super) fn resume_patch(
+    /// Continues a write that has waited for room in the store, and returns its key.
+    pub(super) fn resume_write(
         &mut self,
         state: &mut ShardState,
         store: &mut impl LocalStore,
         requester: Requester,
-    ) -> usize {
-        let Some((reply_to, ActiveRequest::PendingWrite(patch))) = self.remove(state, requester) else { return 0 };
-        let key = patch.spec.key.clone();
-        self.start_write(state, store, reply_to, *patch);
-        if let Some(Cached::Hit(Some(versions))) = state.busy_versions(&key) { versions.bytes() } else { 0 }
+    ) -> Option<Key> {
+        let (reply_to, ActiveRequest::PendingWrite(write)) = self.remove(state, requester)? else { return None };
+        let key = write.spec.key.clone();
+        self.start_write(state, store, reply_to, *write);
+        Some(key)
     }
 
-    /// Refuses a stalled patch that cannot wait any longer.
-    pub(super) fn refuse_patch(&mut self, state: &mut ShardState, requester: Requester) {
+    /// Refuses a write that cannot wait for room in the store any longer.
+    pub(super) fn refuse_write(&mut self, state: &mut ShardState, requester: Requester) {
         if self.remove(state, requester).is_some() {
             state.refuse(requester, Refusal::DiskBacklog);
         }
@@ -630,14 +622,6 @@ impl Coordinator {
     ) -> KeyVersions {
         let Some((reply_to, request)) = self.remove(state, requester) else { return newest };
         match request {
-            // All patches that have waited for a large key would log it at once, before the store can push back.
-            ActiveRequest::PendingWrite(write)
-                if write.is_patch()
-                    && newest.as_deref().is_some_and(VersionSet::is_large)
-                    && !state.is_durable(state.lsn_of(&write.spec.key)) =>
-            {
-                self.stall(state, reply_to, write)
-            }
             ActiveRequest::PendingWrite(write) => self.create_version(state, reply_to, *write, &mut newest),
             request => unreachable!("{request:?} is not waiting for its key"),
         }

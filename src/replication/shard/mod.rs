@@ -29,14 +29,15 @@ use sloop_wire::message::{OperationNumber, PatchTtl, Refusal, Request, ServerErr
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 
-use super::admission::write_stall::{MAX_RESUMED_BYTES, Write, WriteStall};
+use super::admission::write_stall::{Write, WriteStall};
 use super::admission::{Admission, capacity};
 use super::causality::VersionSet;
 use super::coordinator::Coordinator;
 pub use super::coordinator::staleness::RegionLag;
 use super::coordinator::staleness::replication_lag;
 use super::gc::GarbageCollector;
-use super::io::{Effect, Effects, Input, LoadResult, ScanResult, SenderState, Unreadable};
+use super::io::{Cached, Effect, Effects, Input, LoadResult, ScanResult, SenderState, Unreadable};
+use super::limits::MAX_RESUMED_BYTES;
 use super::merkle::MerkleTrees;
 use super::paxos::recovery::Recovery;
 use super::paxos::source::Barriers;
@@ -343,11 +344,11 @@ impl Shard {
     #[inline]
     fn continue_waiting_request(&mut self, store: &mut impl LocalStore, budget: &mut usize) -> bool {
         let now = self.state.now.instant;
-        if let Some(reply_to) = self.coordinator.next_stalled_patch() {
+        if let Some(reply_to) = self.state.stalled_writes.pop_front() {
             if self.write_stall.on_store_full(now) {
-                self.write_stall.push(now, reply_to, Write::Patch);
+                self.write_stall.push(now, reply_to, Write::Admitted);
             } else {
-                self.reject_stalled(reply_to.requester, &Write::Patch);
+                self.reject_stalled(reply_to.requester, &Write::Admitted);
             }
         } else if self.write_stall.is_active()
             && *budget > 0
@@ -358,10 +359,7 @@ impl Shard {
                 write if !may_start => self.reject_stalled(reply_to.requester, &write),
                 Write::Client(request) => self.on_request(reply_to, *request, store),
                 Write::Peer(sender, request) => self.on_peer_request(reply_to, sender, request, store),
-                Write::Patch => {
-                    let bytes = self.coordinator.resume_patch(&mut self.state, store, reply_to.requester);
-                    *budget = budget.saturating_sub(bytes);
-                }
+                Write::Admitted => *budget = budget.saturating_sub(self.resume_admitted(reply_to.requester, store)),
             }
         } else if let Some((id, request, arrival)) = self.admission.next_admitted(now) {
             self.on_request(ReplyTo { requester: Requester::Client(id), arrival }, *request, store);
@@ -373,12 +371,27 @@ impl Shard {
         true
     }
 
+    /// Continues an admitted write that has waited for room in the store, and returns about how many bytes it has logged.
+    fn resume_admitted(&mut self, requester: Requester, store: &mut impl LocalStore) -> usize {
+        let state = &mut self.state;
+        let key =
+            replica::resume(state, store, requester).or_else(|| self.coordinator.resume_write(state, store, requester));
+        match key.and_then(|key| state.busy_versions(&key)) {
+            Some(Cached::Hit(Some(versions))) => versions.bytes(),
+            _ => 0,
+        }
+    }
+
     /// Refuses a write for which the store has no room, and which cannot wait any longer.
     fn reject_stalled(&mut self, requester: Requester, write: &Write) {
         match write {
             Write::Client(_) => self.state.refuse(requester, Refusal::DiskBacklog),
             Write::Peer(_, request) => self.refuse_peer(requester, request, Refusal::DiskBacklog),
-            Write::Patch => self.coordinator.refuse_patch(&mut self.state, requester),
+            Write::Admitted if self.state.pending_responses.contains(&requester) => {
+                self.state.record_refusal(Refusal::DiskBacklog);
+                self.state.respond_if_pending(requester, PeerResponse::Rejected(Rejection::Overloaded));
+            }
+            Write::Admitted => self.coordinator.refuse_write(&mut self.state, requester),
         }
     }
 
@@ -621,12 +634,22 @@ impl Shard {
                 return;
             }
         };
+        // Admission control has not seen how much these writes log together. The rest wait until the store has.
+        let mut budget = MAX_RESUMED_BYTES;
         while let Some(task) = tasks.pop_front() {
+            if budget == 0
+                && let KeyTask::Write(requester) | KeyTask::Serve(requester) = task
+            {
+                let pending = self.state.pending_responses.get_mut(requester).map(|(reply_to, _)| reply_to);
+                self.state.stalled_writes.extend(pending.or_else(|| self.coordinator.reply_to(requester)));
+                continue;
+            }
             if newest.as_deref().is_some_and(|newest| newest.is_head() && self.needs_values(&task, newest)) {
                 tasks.push_front(task);
                 return self.state.load_values(load, key.clone(), tasks);
             }
             newest = self.run_task(key, task, newest);
+            budget = budget.saturating_sub(newest.as_deref().map_or(0, VersionSet::bytes));
         }
     }
 

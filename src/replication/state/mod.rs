@@ -19,7 +19,7 @@ pub(crate) mod continuations;
 pub(crate) mod request_table;
 pub(crate) mod fences;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ use sloop_wire::types::{ActorId, CoreId, Key, NodeId, Now, WallTime};
 
 use self::actor::Actor;
 use self::config::ShardConfig;
-use self::continuations::{GetId, Requester};
+use self::continuations::{GetId, ReplyTo, Requester};
 use self::fences::Fences;
 use self::hint_wait::HintWait;
 use self::key_queues::KeyQueues;
@@ -124,6 +124,8 @@ pub(crate) struct ShardState {
     passed_writes: PassedWrites,
     pub(crate) store_reads: StoreReads,
     pub(crate) pending_responses: RequestTable<PendingResponse>,
+    /// Admitted writes that the shard has yet to put into its write stall.
+    pub(crate) stalled_writes: VecDeque<ReplyTo>,
     /// Number of requests in the tables of the coordinator and of Paxos.
     pub(crate) coordinated_requests: usize,
     /// Total size of the ordinary writes among them whose version has not been created yet.
@@ -199,6 +201,7 @@ impl ShardState {
             passed_writes: PassedWrites::default(),
             store_reads: StoreReads::new(seed),
             pending_responses: RequestTable::new(seed),
+            stalled_writes: VecDeque::new(),
             coordinated_requests: 0,
             pending_write_bytes: 0,
             pending_proposal_bytes: 0,

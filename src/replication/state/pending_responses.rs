@@ -11,7 +11,7 @@ use crate::peer::{Confirm, Fetch, Merge, PeerResponse, Rejection, Vote};
 /// What the response to a peer's request is waiting for.
 #[derive(Debug)]
 pub(crate) enum PendingResponse {
-    /// The store has to load the request's key.
+    /// The store has to load the request's key, or to make room for it.
     Load(Box<ReplicaRequest>),
     /// The store has to load the key of a prepare or an accept.
     Vote(Box<Vote>),

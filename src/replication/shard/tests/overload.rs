@@ -4,6 +4,8 @@ use sloop_wire::message::{FieldChange, Patch};
 
 use super::*;
 use crate::admission::{MIN_WINDOW, TARGET_LATENCY};
+use crate::causality::Supersedes;
+use crate::ids::TicketId;
 
 const TICK: Duration = Duration::from_millis(10);
 const RECORDS_PER_TICK: usize = 10;
@@ -122,7 +124,7 @@ fn patches_of_a_large_key_wait_for_the_store_as_puts_do() {
     let waiting = ["a", "b", "c", "d", "e"].map(|name| harness.request(patch(name, 1)));
     harness.is_store_full = true;
     harness.finish_loads();
-    assert_eq!(harness.wal.len(), 1);
+    assert_eq!(harness.wal.len(), 2);
 
     harness.is_store_full = false;
     harness.feed(Input::Timers);
@@ -131,4 +133,26 @@ fn patches_of_a_large_key_wait_for_the_store_as_puts_do() {
         harness.sync();
     }
     assert!(waiting.into_iter().all(|id| harness.outcome(id).is_ok()));
+}
+
+#[test]
+fn merges_that_have_waited_for_their_key_are_not_all_logged_at_once() {
+    let mut harness = Harness::new();
+    harness.stalled_loads = Some(Vec::new());
+    let mut versions = VersionSet::default();
+    for counter in 1..=5 {
+        let write = crate::causality::Write::for_test(Value::new(vec![0; 600_000]).ok(), Supersedes::All);
+        versions = versions.create(Dot { actor: ActorId(9), counter }, write).unwrap().versions;
+        harness
+            .receive_with_ticket(TicketId(counter), PeerRequest::merge(&key("k"), &Arc::new(versions.clone()), None));
+    }
+    harness.is_store_full = true;
+    harness.finish_loads();
+    assert_eq!(harness.wal.len(), 2);
+
+    harness.is_store_full = false;
+    for _ in 0..3 {
+        harness.sync();
+    }
+    assert_eq!(*harness.durable[&key("k")], versions);
 }

@@ -17,9 +17,13 @@ const UNDECODABLE: PeerResponse = PeerResponse::Rejected(Rejection::Undecodable)
 impl Harness {
     /// Delivers a request from a peer with the same layout.
     pub(super) fn receive_request(&mut self, request: PeerRequest) {
+        self.receive_with_ticket(TicketId(1), request);
+    }
+
+    pub(super) fn receive_with_ticket(&mut self, ticket: TicketId, request: PeerRequest) {
         let sender = SenderState { layout: self.shard.state.view.newest_layout_id(), ..SenderState::default() };
         let arrival = Arrival::fresh(self.now, DEFAULT_TIMEOUT);
-        self.feed(Input::PeerRequest { ticket: TicketId(1), sender, request, arrival });
+        self.feed(Input::PeerRequest { ticket, sender, request, arrival });
     }
 }
 

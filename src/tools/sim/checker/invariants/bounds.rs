@@ -1,9 +1,8 @@
 //! Resource bounds: a shard's tables and queues stay within their size limits, and a request is forwarded at most once.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sloop_replication::io::Mutation;
+use sloop_replication::limits::MAX_RESUMED_BYTES;
 use sloop_replication::peer::PeerRequest;
 use sloop_replication::shard::Shard;
 use sloop_store::EngineStats;
@@ -30,25 +29,14 @@ const MAX_LATENESS: Duration = Duration::from_millis(100);
 pub(super) struct Bounds {
     /// Requests that have timed out at the client. The node may still be processing them.
     timed_out: Vec<(NodeIndex, Request)>,
-    /// In a run with large fields, the bytes from peers that a node has logged at each instant, and their maximum.
-    bursts: BTreeMap<(NodeIndex, Instant), u64>,
-    largest_burst: u64,
 }
 
 impl Invariant for Bounds {
-    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+    fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
             Observation::Tick { node, shard, engine, .. } => {
                 check(model, *node, shard)?;
-                check_memory(model, *node, engine.stats(), self.largest_burst)
-            }
-            Observation::Appended { node, append, is_new: false, .. } if model.config.has_large_fields => {
-                if let Mutation::Merge { incoming, .. } = &append.mutation {
-                    let burst = self.bursts.entry((*node, now)).or_default();
-                    *burst += incoming.bytes() as u64;
-                    self.largest_burst = self.largest_burst.max(*burst);
-                }
-                Ok(())
+                check_memory(model, *node, engine.stats())
             }
             // A node forwards only requests that came directly from a client.
             // A replica that has been outbid also passes on those for linearizable keys.
@@ -87,13 +75,12 @@ fn check(model: &Model, node: NodeIndex, shard: &Shard) -> CheckResult {
     Ok(())
 }
 
-fn check_memory(model: &Model, node: NodeIndex, stats: EngineStats, largest_burst: u64) -> CheckResult {
+fn check_memory(model: &Model, node: NodeIndex, stats: EngineStats) -> CheckResult {
     let EngineStats { queue_bytes, memtable_bytes, frozen_bytes, .. } = stats;
     let limits = model.config.store;
     let total_bytes = queue_bytes + memtable_bytes + frozen_bytes;
-    // A patch is replicated with all fields of its key. The merges that were admitted while the key was being loaded
-    // are logged at once, and a patch may follow them.
-    let tolerance = TOLERANCE + 2 * largest_burst;
+    // A patch logs all fields of its key, so a few of them reach what a shard may start before the store has seen any.
+    let tolerance = TOLERANCE + if model.config.patches > 0 { 2 * MAX_RESUMED_BYTES as u64 } else { 0 };
     if queue_bytes > limits.max_queue_bytes + tolerance || total_bytes > limits.max_memtable_bytes + tolerance {
         return fail(format!("n{node} uses {total_bytes} bytes of memory, {queue_bytes} of them for its write queue"));
     }
@@ -152,7 +139,7 @@ mod tests {
         let sizes = fixture.model.config.store;
         let max_bytes = sizes.max_queue_bytes + TOLERANCE;
         let stats = |queue_bytes| EngineStats { queue_bytes, ..EngineStats::default() };
-        let is_within_limit = |queue_bytes| check_memory(&fixture.model, 0, stats(queue_bytes), 0).is_ok();
+        let is_within_limit = |queue_bytes| check_memory(&fixture.model, 0, stats(queue_bytes)).is_ok();
         assert!(is_within_limit(max_bytes.min(sizes.max_memtable_bytes)) && !is_within_limit(max_bytes + 1));
     }
 }

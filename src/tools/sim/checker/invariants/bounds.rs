@@ -29,13 +29,16 @@ const MAX_LATENESS: Duration = Duration::from_millis(100);
 pub(super) struct Bounds {
     /// Requests that have timed out at the client. The node may still be processing them.
     timed_out: Vec<(NodeIndex, Request)>,
+    /// For those whose deadline has not passed, that deadline and the size of the value.
+    abandoned: Vec<(Instant, usize)>,
 }
 
 impl Invariant for Bounds {
-    fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
             Observation::Tick { node, shard, engine, .. } => {
-                check(model, *node, shard)?;
+                self.abandoned.retain(|(deadline, _)| now <= *deadline + MAX_LATENESS);
+                check(model, *node, shard, self.abandoned.iter().map(|(_, bytes)| bytes).sum())?;
                 check_memory(model, *node, engine.stats())
             }
             // A node forwards only requests that came directly from a client.
@@ -53,6 +56,7 @@ impl Invariant for Bounds {
             }
             Observation::Received { call, outcome: None } => {
                 self.timed_out.push((call.node, call.request.clone()));
+                self.abandoned.push((now + call.request.timeout(), call.request.value_bytes()));
                 Ok(())
             }
             _ => Ok(()),
@@ -60,7 +64,7 @@ impl Invariant for Bounds {
     }
 }
 
-fn check(model: &Model, node: NodeIndex, shard: &Shard) -> CheckResult {
+fn check(model: &Model, node: NodeIndex, shard: &Shard, abandoned_bytes: usize) -> CheckResult {
     if shard.has_stragglers_older_than(STRAGGLER_TIMEOUT + MAX_LATENESS) {
         return fail(format!("n{node} is still waiting for unresponsive replicas of an acknowledged write"));
     }
@@ -69,7 +73,7 @@ fn check(model: &Model, node: NodeIndex, shard: &Shard) -> CheckResult {
     let sources = config.clients + keys + usize::from(config.partitions);
     let write_bytes = WRITE_BYTES + if config.large_values() > 0 { LARGE_VALUE_BYTES as usize } else { 0 };
     let values: usize = model.calls.values().map(|call| call.request.value_bytes()).sum();
-    if in_flight > IN_FLIGHT_LIMIT_FACTOR * sources + values + write_bytes * config.clients {
+    if in_flight > IN_FLIGHT_LIMIT_FACTOR * sources + values + abandoned_bytes + write_bytes * config.clients {
         return fail(format!("n{node} has {in_flight} entries in flight"));
     }
     Ok(())

@@ -257,6 +257,7 @@ impl Operator {
                 self.goals.retain(|other| ![Goal::Replace(index), Goal::Rejoin(index)].contains(other));
                 cluster.nodes[index].is_removed = true;
                 cluster.env.checker.model.nodes[index].is_removed = true;
+                cluster.env.checker.model.changed_at = cluster.env.now;
                 if cluster.nodes[index].paused.is_some() && may_resume_removed_nodes(&cluster.env.config) {
                     cluster.end_fault_after(200, 4_000, FaultEnd::Resume(index));
                 } else {

@@ -31,7 +31,7 @@ pub(crate) struct Model {
     pub keys: BTreeMap<Key, KeyModel>,
     pub nodes: Vec<NodeModel>,
     pub disk_lost_at: Instant,
-    /// When a node last switched to another layout, or to another step of a layout change.
+    /// When a node was last removed, or switched to another layout or to another step of a layout change.
     pub changed_at: Instant,
     /// Every layout that a node has used, even if it was since lost with the node's disk.
     pub layouts: BTreeMap<LayoutId, Layout>,

@@ -103,16 +103,21 @@ fn unmet_reason(goal: Goal, cluster: &ClusterStatus, waited: Duration) -> Option
     }
 }
 
-/// Returns why a healthy node may still differ from other replicas. Only anti-entropy comparisons made during the wait
-/// count as evidence.
+/// Returns why a healthy node may still differ from other replicas in a write from before the wait. Under load, there
+/// are always newer hints, differences and copies on fallbacks. Only comparisons made during the wait count as evidence.
 fn pending_work(node: &MemberStatus, waited: Duration, is_replicated: bool) -> Option<String> {
     let MemberStatus { name, state, stats, .. } = node;
-    let is_verified = stats.in_sync_age_ms.is_some_and(|age| Duration::from_millis(age) + MAX_STATS_AGE < waited);
-    if let Some(hints @ 1..) = stats.hints {
+    let is_new = |age_ms: Option<u64>| age_ms.is_some_and(|age| Duration::from_millis(age) + MAX_STATS_AGE < waited);
+    let is_verified = is_new(stats.in_sync_age_ms);
+    // That age covers the hints too.
+    let has_old_difference = !is_new(stats.out_of_sync_ms);
+    if has_old_difference && let Some(hints @ 1..) = stats.hints {
         Some(format!("{name} has {hints} hints to deliver"))
-    } else if let Some(partitions @ 1..) = stats.unowned_partitions {
+    } else if !is_new(stats.unowned_ms)
+        && let Some(partitions @ 1..) = stats.unowned_partitions
+    {
         Some(format!("{name} has keys of {partitions} partitions that it no longer replicates"))
-    } else if let Some(partitions @ 1..) = stats.out_of_sync_partitions {
+    } else if has_old_difference && let Some(partitions @ 1..) = stats.out_of_sync_partitions {
         Some(format!("{name} is out of sync in {partitions} partitions"))
     } else if is_replicated && *state == MemberState::Member && !is_verified {
         Some(format!("{name} has not been seen in sync since the wait started"))
@@ -164,6 +169,19 @@ mod tests {
             None,
             "a single replica has nothing to compare with"
         );
+    }
+
+    #[test]
+    fn work_from_after_the_start_does_not_delay_convergence() {
+        for (out_of_sync_ms, unowned_ms, is_converged) in
+            [(3_000, 3_000, true), (5_000, 3_000, false), (3_000, 5_000, false)]
+        {
+            let mut cluster = converged();
+            let stats = &mut cluster.nodes[0].stats;
+            (stats.hints, stats.out_of_sync_partitions, stats.unowned_partitions) = (Some(5), Some(1), Some(2));
+            (stats.out_of_sync_ms, stats.unowned_ms) = (Some(out_of_sync_ms), Some(unowned_ms));
+            assert_eq!(unmet_reason(Goal::Converged, &cluster, Duration::from_secs(4)).is_none(), is_converged);
+        }
     }
 
     #[test]

@@ -61,7 +61,7 @@ impl Kind {
     pub(super) const LAYOUT_CHANGING: Kind = Kind("layout_changing", Info, &[Goal::NoTransfers, Goal::Converged]);
     pub(super) const NODE_LEAVING: Kind = Kind("node_leaving", Info, UNCONVERGED);
     pub(super) const NODE_STAGED: Kind = Kind("node_staged", Info, &[]);
-    pub(super) const CATCHING_UP: Kind = Kind("catching_up", Info, UNCONVERGED);
+    pub(super) const CATCHING_UP: Kind = Kind("catching_up", Info, &[]);
     pub(super) const ROUTING_LIMITED: Kind = Kind("routing_limited", Info, &[]);
     pub(super) const TOO_FEW_NODES: Kind = Kind("too_few_nodes", Info, &[]);
     pub(super) const UPGRADING: Kind = Kind("upgrading", Info, &[]);

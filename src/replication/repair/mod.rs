@@ -93,7 +93,8 @@ impl Repair {
     /// Adds the gauges of anti-entropy, transfers and cleanup to `stats`.
     pub(crate) fn add_stats(&self, stats: Stats) -> Stats {
         Stats {
-            unowned_partitions: self.cleanup.partitions_with_data,
+            unowned_partitions: self.cleanup.partitions_with_data() as u64,
+            unowned_since: self.cleanup.unowned_since(),
             transfers: self.transfers.total,
             transfers_left: self.transfers.remaining.len() as u64,
             ..self.anti_entropy.add_stats(stats)
@@ -204,8 +205,7 @@ impl Repair {
                 self.anti_entropy.on_session_ended(state, (partition, peer), succeeded, session.has_copied)
             }
             SessionKind::Cleanup => {
-                // The next periodic check finds any keys that are left.
-                self.cleanup.pending.retain(|other| *other != partition);
+                self.cleanup.on_session_ended(partition, succeeded);
                 if succeeded && !session.has_kept_keys {
                     state.hints.incomplete_partitions.remove(&partition);
                 }

@@ -5,6 +5,8 @@
 //! change is in progress and all replicas are reachable and have their data. A key with an undelivered hint is kept,
 //! and so is a key that is written during the session.
 
+use std::collections::BTreeMap;
+
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key};
 
@@ -18,10 +20,21 @@ pub(crate) struct Cleanup {
     /// The partitions of this shard that this node does not replicate.
     unreplicated_partitions: Vec<Partition>,
     next_check: Instant,
-    /// Number of unowned partitions that held keys at the last check.
-    pub(crate) partitions_with_data: u64,
+    /// The time of the last check of the same partitions, or time 0.
+    checked_at: Instant,
+    /// The unowned partitions that held keys then.
+    with_data: BTreeMap<Partition, Leftovers>,
     /// The unowned partitions with keys whose cleanup session has not ended yet.
     pub(crate) pending: Vec<Partition>,
+}
+
+/// The keys of one unowned partition.
+#[derive(Clone, Copy, Debug)]
+struct Leftovers {
+    /// All that was stored before this time has been handed over.
+    since: Instant,
+    /// A time before the start of the partition's running or next session.
+    queued_at: Instant,
 }
 
 impl Cleanup {
@@ -31,9 +44,10 @@ impl Cleanup {
         if state.view.epoch == 0 || unreplicated_partitions != self.unreplicated_partitions {
             self.pending.clear();
             self.next_check = state.now.instant;
+            self.checked_at = Instant::default();
         }
         if unreplicated_partitions.is_empty() {
-            self.partitions_with_data = 0;
+            self.with_data.clear();
         }
         self.unreplicated_partitions = unreplicated_partitions;
     }
@@ -52,10 +66,35 @@ impl Cleanup {
         self.next_check = state.now.instant + CLEANUP_INTERVAL;
         self.pending.clone_from(&self.unreplicated_partitions);
         self.pending.retain(|partition| trees.summary(*partition).keys > 0);
-        self.partitions_with_data = self.pending.len() as u64;
+        let now = state.now.instant;
+        let new = Leftovers { since: std::mem::replace(&mut self.checked_at, now), queued_at: now };
+        let previous = std::mem::take(&mut self.with_data);
+        self.with_data
+            .extend(self.pending.iter().map(|partition| (*partition, *previous.get(partition).unwrap_or(&new))));
         for busy in in_session {
             self.pending.retain(|partition| *partition != busy);
         }
+        for partition in &self.pending {
+            self.with_data.entry(*partition).and_modify(|leftovers| leftovers.queued_at = now);
+        }
+    }
+
+    /// Records the end of a session. The next periodic check finds any keys that are left.
+    pub(crate) fn on_session_ended(&mut self, partition: Partition, succeeded: bool) {
+        self.pending.retain(|other| *other != partition);
+        if succeeded && let Some(leftovers) = self.with_data.get_mut(&partition) {
+            leftovers.since = leftovers.queued_at;
+        }
+    }
+
+    /// Returns the number of unowned partitions that held keys at the last check.
+    pub(crate) fn partitions_with_data(&self) -> usize {
+        self.with_data.len()
+    }
+
+    /// Returns the time before which all of those keys have been handed over, or `None` if there are none.
+    pub(crate) fn unowned_since(&self) -> Option<Instant> {
+        self.with_data.values().map(|leftovers| leftovers.since).min()
     }
 }
 

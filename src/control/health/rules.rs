@@ -9,11 +9,12 @@ use sloop_replication::limits::LATE_WRITE_MARGIN;
 use sloop_replication::membership::ClockOffset;
 use sloop_replication::quorum::Quorums;
 use sloop_replication::ring::{Resource, Slowness, View};
+use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
 use super::availability::Availability;
 use super::finding::Kind;
-use super::model::Reports;
+use super::model::{Disk, Reports};
 
 /// Under load, a few hints are always pending, and replicas always differ briefly.
 const NORMAL_HINTS: u64 = 100;
@@ -49,6 +50,7 @@ pub(crate) fn assess(
         findings.extend(rules.reported(node));
     }
     findings.extend(rules.under_replicated(partitions.under_replicated, availability.wanted_replicas()));
+    findings.extend(rules.gc_stopped());
     findings.extend(rules.outdated_layouts());
     findings.extend(rules.clock_skew(clocks));
     // Otherwise the replicas are expected to differ, for a reason that has its own finding.
@@ -286,8 +288,44 @@ impl Rules<'_> {
         } else {
             "Every node must confirm this step.".to_owned()
         };
+        let cause = format!("{cause} Until then, garbage collection is stopped in all partitions.");
         let advice = "Follow it with `sloop cluster transfers`. If it cannot finish, see `sloop cluster cancel`.";
         Some(Kind::LAYOUT_CHANGING.of_cluster(summary, cause, advice))
+    }
+
+    /// Reports the partitions whose rounds of garbage collection need a member that cannot take part. A layout change
+    /// stops all rounds, which its own finding says.
+    fn gc_stopped(&self) -> Option<Finding> {
+        let view = self.view;
+        let is_absent = |node: NodeId| {
+            let lacks_data = view.layout.contains(node) && !view.has_data(&view.layout, node);
+            let has_failed = self.reports.get(&node).is_some_and(|report| report.disk == Disk::Failed);
+            let name = view.node_name(node);
+            let is_cut_off = self.reports.values().any(|report| report.unreachable.contains(&name));
+            lacks_data || has_failed || is_cut_off
+        };
+        let absent = view
+            .members
+            .iter()
+            .filter(|member| member.is_removed || !view.is_up(member.node) || is_absent(member.node));
+        let absent = BTreeSet::from_iter(absent.map(|member| member.node));
+        if absent.is_empty() || view.change.is_some() {
+            return None;
+        }
+        let (mut count, mut awaited) = (0, BTreeSet::new());
+        for partition in (0..view.layout.partitions()).map(Partition) {
+            let participants = view.gc_participants(partition).map(|member| member.node);
+            let missing = Vec::from_iter(participants.filter(|node| absent.contains(node)));
+            count += u32::from(!missing.is_empty());
+            awaited.extend(missing);
+        }
+        (count > 0).then(|| {
+            Kind::GC_STOPPED.of_cluster(
+                format!("Garbage collection is stopped in {}", self.of_all(count)),
+                format!("It waits for {}, so deleted and expired keys stay on disk.", self.names(&awaited)),
+                "Bring them back, or run `sloop cluster remove` or `replace` for a node that is gone for good.",
+            )
+        })
     }
 
     fn outdated_layouts(&self) -> impl Iterator<Item = Finding> {
@@ -368,12 +406,16 @@ impl Rules<'_> {
     }
 
     fn faulty_replicas(&self) -> String {
-        let faulty = self.nodes.iter().filter(|node| self.faulty.contains(&id(node)));
-        let mut names = faulty.take(MAX_NAMES).map(|node| &*node.name).collect::<Vec<_>>().join(", ");
-        if self.faulty.len() > MAX_NAMES {
-            names += &format!(" and {} other nodes", self.faulty.len() - MAX_NAMES);
+        format!("Replicas on {} do not work.", self.names(&self.faulty))
+    }
+
+    fn names(&self, nodes: &BTreeSet<NodeId>) -> String {
+        let listed = self.nodes.iter().filter(|node| nodes.contains(&id(node)));
+        let mut names = listed.take(MAX_NAMES).map(|node| &*node.name).collect::<Vec<_>>().join(", ");
+        if nodes.len() > MAX_NAMES {
+            names += &format!(" and {} other nodes", nodes.len() - MAX_NAMES);
         }
-        format!("Replicas on {names} do not work.")
+        names
     }
 }
 

@@ -162,7 +162,7 @@ fn quorums_are_counted_per_partition() {
     let mut cluster = Cluster::new(6);
     assert!(cluster.findings().is_empty());
     cluster.stop(&[3]);
-    assert_eq!(cluster.findings(), ["node_down", "partitions_under_replicated"]);
+    assert_eq!(cluster.findings(), ["node_down", "partitions_under_replicated", "gc_stopped"]);
     assert!(cluster.says("The other nodes serve its keys"));
 
     cluster.stop(&[4, 5]);
@@ -411,4 +411,25 @@ fn upgrade_that_is_not_finalized_gets_advice() {
     }
     let [upgrade] = &cluster.health().findings[..] else { panic!("{:?}", cluster.findings()) };
     assert!(upgrade.severity == Severity::Info && upgrade.advice.contains("finalize-upgrade"), "{upgrade}");
+}
+
+#[test]
+fn stopped_garbage_collection_names_its_share_and_its_cause() {
+    let stopped = |cluster: &Cluster| {
+        let finding = cluster.health().findings.into_iter().find(|finding| finding.name == "gc_stopped")?;
+        Some(format!("{}. {}", finding.summary, finding.cause))
+    };
+    let mut cluster = Cluster::with_layout(13, layout(&[""; 12], ReplicationConfig::default()));
+    cluster.view.cleaned_up = Some(cluster.view.members.iter().map(|member| member.node).collect());
+    cluster.stop(&[12]);
+    assert_eq!(stopped(&cluster), None, "the staged node has confirmed that it stores nothing");
+
+    cluster.stop(&[3]);
+    let held = (0..PARTITIONS).filter(|partition| cluster.view.layout.holders(Partition(*partition)).contains(&id(3)));
+    let finding = stopped(&cluster).unwrap();
+    assert!(finding.contains(&format!("in {} of 64 partitions. It waits for n3,", held.count())), "{finding}");
+
+    cluster.view.cleaned_up.as_mut().unwrap().retain(|node| *node != id(12));
+    let finding = stopped(&cluster).unwrap();
+    assert!(finding.contains("in 64 of 64 partitions. It waits for n3, n12,"), "{finding}");
 }

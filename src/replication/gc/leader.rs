@@ -8,7 +8,7 @@ use std::sync::Arc;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
-use super::{GarbageCollector, round_participants};
+use super::GarbageCollector;
 use crate::io::Effect;
 use crate::io::event::{Event, FailureReason};
 use crate::limits::{MAX_DRAIN_RETRY_DELAY, MAX_ROUND_KEYS, ROUND_KEYS_STEP, ROUND_TIMEOUT};
@@ -165,7 +165,7 @@ impl GarbageCollector {
             partition,
             number: latest.saturating_add(1).max(seconds),
             stage: Stage::Agree,
-            participants: round_participants(&state.view, partition).map(|member| member.node).collect(),
+            participants: state.view.gc_participants(partition).map(|member| member.node).collect(),
             agreed: vec![true; keys.len()],
             keys,
             unconfirmed: BTreeSet::new(),

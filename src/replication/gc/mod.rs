@@ -101,7 +101,7 @@ use sweep::SweepState;
 use super::io::Effect;
 use super::limits::{MAX_ROUND_KEYS, MIN_CLOCK_FLUSH_INTERVAL};
 use super::peer::GcRequest;
-use super::ring::{Member, View};
+use super::ring::Member;
 use super::state::ShardState;
 use super::state::verdict::Verdict;
 
@@ -233,12 +233,6 @@ impl GarbageCollector {
     }
 }
 
-/// Returns the members that take part in a partition's rounds, because they may have versions of its keys.
-fn round_participants(view: &View, partition: Partition) -> impl Iterator<Item = &Member> {
-    let holders = view.layout.holders(partition);
-    view.members.iter().filter(move |member| holders.contains(&member.node) || !view.has_cleaned_up(member.node))
-}
-
 /// Whether a round can run: all its participants are reachable and have their data, and no layout change is in
 /// progress.
 fn is_stable(state: &ShardState, partition: Partition) -> bool {
@@ -253,5 +247,5 @@ fn is_stable(state: &ShardState, partition: Partition) -> bool {
         && !state.wal_failed
         && view.layout.nodes().iter().all(|node| view.member(node.id).is_some())
         // In a healthy cluster, there is no need to compute the holders.
-        && (view.members.iter().all(is_ready) || round_participants(view, partition).all(is_ready))
+        && (view.members.iter().all(is_ready) || view.gc_participants(partition).all(is_ready))
 }

@@ -171,6 +171,11 @@ pub enum CommandError {
         if .names.len() == 1 { "does" } else { "do" }
     )]
     Unresponsive { names: Vec<String> },
+    #[error(
+        "{name} is staged but down, and after this change it would stop garbage collection in all partitions: start it, \
+         or run `sloop cluster remove {name}`"
+    )]
+    StagedNodeDown { name: Arc<str> },
     #[error("{left} nodes would be left, but the replication factor is {n}: add nodes first, or cancel a leave")]
     TooFewNodes { left: usize, n: u8 },
     #[error(

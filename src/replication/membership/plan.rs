@@ -204,6 +204,12 @@ impl<'a> Planner<'a> {
         if !names.is_empty() {
             return Err(CommandError::Unresponsive { names });
         }
+        // Every member takes part in all GC rounds until it has confirmed the new layout.
+        let is_staged =
+            |record: &&MemberRecord| record.state == MemberState::Staged && !self.layouts.contains(record.node);
+        if let Some(record) = self.table.iter().filter(is_staged).find(|record| !self.detector.is_up(record.node)) {
+            return Err(CommandError::StagedNodeDown { name: Arc::clone(&record.name) });
+        }
         self.check_data_survives(&removed, accepted_loss)
     }
 

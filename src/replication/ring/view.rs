@@ -336,6 +336,13 @@ impl View {
         fallbacks
     }
 
+    /// Returns the members that take part in a partition's rounds of garbage collection, because they may have versions
+    /// of its keys.
+    pub fn gc_participants(&self, partition: Partition) -> impl Iterator<Item = &Member> {
+        let holders = self.layout.holders(partition);
+        self.members.iter().filter(move |member| holders.contains(&member.node) || !self.has_cleaned_up(member.node))
+    }
+
     /// Returns whether a member is in [`View::cleaned_up`].
     pub fn has_cleaned_up(&self, node: NodeId) -> bool {
         self.cleaned_up.as_ref().is_some_and(|nodes| nodes.binary_search(&node).is_ok())

@@ -193,6 +193,7 @@ impl Operator {
                 Goal::Commit,
                 Err(
                     CommandError::Unresponsive { .. }
+                    | CommandError::StagedNodeDown { .. }
                     | CommandError::NothingStaged
                     | CommandError::ChangeInProgress { .. },
                 ),

@@ -288,6 +288,19 @@ fn commit_is_rejected_while_member_is_down() {
 }
 
 #[test]
+fn commit_is_rejected_until_a_dead_staged_node_is_removed() {
+    let mut world = cluster(1, 3);
+    let spare = world.join("n3", 0).unwrap();
+    world.until("it is known", 5, |world| world.agree_on_members(4));
+    crash(&mut world, spare);
+    world.command(0, AdminCommand::Weight(world.id(1), 5)).unwrap();
+    assert_eq!(world.command(0, AdminCommand::Commit).unwrap_err(), CommandError::StagedNodeDown { name: "n3".into() });
+
+    world.command(0, AdminCommand::Remove(world.id(spare))).unwrap();
+    world.command(0, AdminCommand::Commit).unwrap();
+}
+
+#[test]
 fn empty_directory_replaces_node_of_same_name() {
     for seed in SEEDS {
         let mut world = cluster(seed, 3);
@@ -655,16 +668,14 @@ fn change_survives_crash_of_committing_node() {
 }
 
 #[test]
-fn node_that_missed_changes_learns_current_layout() {
+fn node_that_missed_a_change_learns_current_layout() {
     for seed in SEEDS {
-        let mut world = cluster(seed, 3);
+        let mut world = stuck_change(seed, 3, ChangeStep::Transfer);
         let late = world.join("n3", 0).unwrap();
         world.until("it is known", 5, |world| world.agree_on_members(4));
         crash(&mut world, late);
-        for weight in [2, 3, 4] {
-            world.command(0, AdminCommand::Weight(world.id(1), weight)).unwrap();
-            commit(&mut world, 0, 3);
-        }
+        world.nodes[2].stuck_at = None;
+        world.until("the change finishes", 10, |world| world.is_idle(3));
         world.start(late);
         world.until("it knows", 10, |world| world.nodes[late].view.is_some() && world.is_idle(3));
     }

@@ -111,8 +111,10 @@ mod tests {
             "000000000000000c00000000000000010000000400776573740d0000000000000005000000000000000d0000000000000002",
             "000000040073c3bc640c000000030000000200030000000100000003000100000003000200",
         );
-        assert_eq!(hex::encode(encoded(&layout())), golden);
-        assert_eq!(decode(&hex::decode(golden).unwrap()), Ok(layout()));
+        let decoded = decode(&hex::decode(golden).unwrap()).unwrap();
+        assert_eq!((decoded.id().number, decoded.replication(), decoded.nodes()), (2, REPLICATION, layout().nodes()));
+        assert_eq!(decoded.all_replica_indices(), [3, 0, 2, 3, 0, 1, 0, 3, 1, 0, 3, 2]);
+        assert_eq!(hex::encode(encoded(&decoded)), golden);
     }
 
     #[test]

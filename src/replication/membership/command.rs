@@ -185,7 +185,7 @@ pub enum CommandError {
     LosesData { partitions: usize },
     #[error(
         "{partitions} partitions would have too few replicas with all of their data, because the change in progress \
-         moves them to the nodes that you remove: start or replace one of them. If they are only joining, run \
+         moves them to the nodes that you remove: start or replace some of them. If they are only joining, run \
          `sloop cluster cancel` instead"
     )]
     LosesReplicas { partitions: u32 },

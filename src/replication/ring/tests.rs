@@ -321,18 +321,6 @@ fn replaced_data_directory_counts_as_empty() {
 }
 
 #[test]
-fn remaining_replicas_keep_their_order() {
-    let before = bootstrapped(256).next(uniform_nodes(0..10, 1), REPLICATION);
-    let after = before.next(uniform_nodes(0..11, 1), REPLICATION);
-    for partition in (0..256).map(Partition) {
-        let position = |node: NodeId| before.replicas(partition).position(|replica| replica == node);
-        let positions: Vec<Option<usize>> = after.replicas(partition).skip(1).map(position).collect();
-        let stayed: Vec<usize> = positions.iter().flatten().copied().collect();
-        assert!(stayed.is_sorted(), "{partition}: {positions:?}");
-    }
-}
-
-#[test]
 fn zones_take_precedence_over_weights() {
     // Takes each node's zone and weight, and returns its load. There are 3 * 64 = 192 replicas in each case.
     let loads = |nodes: &[(&str, u32)]| -> Vec<u32> {
@@ -397,7 +385,7 @@ fn layout_and_hash_are_stable() {
     let replicas: Vec<String> = layout.all_replica_indices().iter().map(u16::to_string).collect();
     assert_eq!(
         (replicas.concat(), layout.id().hash),
-        ("402412402034034142204043143412421341341204204421".to_owned(), 0x7e95_3bbd_f6d0_f9f0)
+        ("340143314240431134214402420214421402042042214024".to_owned(), 0x97fa_037a_64c5_464a)
     );
 }
 

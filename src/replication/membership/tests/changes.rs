@@ -601,11 +601,12 @@ fn removing_all_new_replicas_mid_change_is_rejected() {
         let error = world.command(0, AdminCommand::Commit).unwrap_err();
         assert!(matches!(error, CommandError::LosesReplicas { partitions: 1.. }), "{error}");
 
-        let lost = world.id(new[0]);
-        world.command(0, AdminCommand::Replace { node: lost, by: None }).unwrap();
-        world.join(&names[0], 0).unwrap();
+        for (lost, name) in new.into_iter().zip(&names).take(2) {
+            world.command(0, AdminCommand::Replace { node: world.id(lost), by: None }).unwrap();
+            world.join(name, 0).unwrap();
+        }
         world.command(0, AdminCommand::Commit).unwrap();
-        world.until("the change finishes with one of them", 20, |world| world.is_idle(before + 3));
+        world.until("the change finishes with two of them", 20, |world| world.is_idle(before + 3));
     }
 }
 

@@ -21,6 +21,7 @@
 use std::collections::VecDeque;
 
 use super::domains::Domains;
+use super::scramble;
 use super::share::Share;
 
 /// The input of [`assign`]. Nodes are numbered by their position in [`Domains::order`].
@@ -125,15 +126,19 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    /// Keeps replicas on their previous nodes as far as the capacities allow.
+    /// Keeps replicas on their previous nodes as far as the capacities allow. The order is pseudo-random, or else all
+    /// nodes would give up the same partitions, and the cluster would fall apart into groups of N.
     fn keep_previous_replicas(&mut self, previous: &[Vec<u16>]) {
+        let mut replicas = Vec::new();
         for (partition, nodes) in previous.iter().enumerate() {
-            for node in nodes.iter().map(|node| usize::from(*node)) {
-                let has_room =
-                    self.is_below_floor(node) || (self.may_round_up(node) && self.above_floor < self.round_up_slots);
-                if has_room && let Some(path) = self.direct_path(partition, node) {
-                    self.augment(&path);
-                }
+            replicas.extend(nodes.iter().map(|node| (partition, usize::from(*node))));
+        }
+        replicas.sort_by_cached_key(|&(partition, node)| scramble([partition, node, self.loads.len()]));
+        for (partition, node) in replicas {
+            let has_room =
+                self.is_below_floor(node) || (self.may_round_up(node) && self.above_floor < self.round_up_slots);
+            if has_room && let Some(path) = self.direct_path(partition, node) {
+                self.augment(&path);
             }
         }
     }
@@ -401,7 +406,8 @@ impl Phase {
                 let is_zone = domain.children.is_empty();
                 let below = if is_zone { &domain.nodes } else { &domain.children };
                 if number < below.len() {
-                    let next = below.start + permuted_index(partition, number, below.len());
+                    let next =
+                        below.start + permuted_index(scramble([partition, index, self.nodes]), number, below.len());
                     if is_zone {
                         (Vertex::Node(next), !assignment.holds(partition, next), assignment.cost(partition, next))
                     } else {
@@ -442,13 +448,12 @@ enum Edge {
     Exhausted,
 }
 
-/// Returns element `number` of a permutation of `0..count` that depends on the partition. This gives a node many
+/// Returns element `number` of a permutation of `0..count` that depends on `hash`. This gives a node many
 /// different co-replicas, so that its load spreads widely when it fails.
-fn permuted_index(partition: usize, number: usize, count: usize) -> usize {
+fn permuted_index(hash: u64, number: usize, count: usize) -> usize {
     if count == 1 {
         return 0;
     }
-    let hash = (partition as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let first = (hash >> 48) as usize % count;
     let stride = (hash >> 16) as usize % count;
     let stride = (stride.max(1)..count).find(|&stride| gcd(stride, count) == 1).unwrap_or(1);

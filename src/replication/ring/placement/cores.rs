@@ -23,8 +23,9 @@ use crate::ring::Layout;
 const MAX_ROUNDS: u64 = 64;
 
 impl Layout {
-    /// Evens out the cores of each node, in a layout that [`Layout::next`] has computed from `previous`. Each node
-    /// keeps its number of partitions, and receives as many as before.
+    /// Evens out the partitions of each node's cores, and those for which they are primary, in a layout that
+    /// [`Layout::next`] has computed from `previous`. Each node keeps its number of partitions, and receives as many as
+    /// before.
     ///
     /// # Panics
     /// If the layout is not a valid successor of `previous`.
@@ -32,15 +33,13 @@ impl Layout {
     pub fn balance_cores(self, previous: &Layout, shard_map: impl Fn(NodeId) -> ShardMap) -> Layout {
         let retained = previous.retained_replicas(self.nodes(), &Vec::from_iter(0..self.nodes().len()));
         let mut search = Search::new(&self, &retained, shard_map);
-        if search.excess == 0 {
-            return self;
-        }
         search.run();
-        let mut replicas = search.replicas;
+        let mut replicas = std::mem::take(&mut search.replicas);
         for (replicas, retained) in replicas.iter_mut().zip(&retained) {
             replicas.sort_by_key(|node| retained.iter().position(|held| held == node).unwrap_or(retained.len()));
         }
         balance_primaries(&mut replicas, self.nodes().len());
+        search.balance_primary_cores(&mut replicas);
         let balanced = Layout::new(self.id().number, self.replication(), self.nodes().to_vec(), replicas.concat());
         assert_eq!(balanced.validate(Some(previous)), Ok(()), "swaps must keep a layout valid");
         balanced
@@ -126,6 +125,27 @@ impl<'a> Search<'a> {
     }
 
     /// Tries both kinds of swap for each moved replica, with pseudo-random partners that are the same on every node.
+    /// Reorders `replicas` as if each core were a node. This undoes little of the balance between nodes, because it
+    /// moves as few primaries as it can.
+    fn balance_primary_cores(&self, replicas: &mut [Vec<u16>]) {
+        let mut cores = Vec::new();
+        let mut first_cores = Vec::new();
+        for (node, load) in (0..).zip(&self.nodes) {
+            first_cores.push(cores.len());
+            cores.extend(std::iter::repeat_n::<u16>(node, load.cores.len()));
+        }
+        let mut by_core: Vec<Vec<usize>> = Vec::new();
+        for (partition, nodes) in (0..).map(Partition).zip(&*replicas) {
+            let core_of =
+                |node: &u16| first_cores[usize::from(*node)] + self.node(*node).shard_map.core_of(partition).index();
+            by_core.push(nodes.iter().map(core_of).collect());
+        }
+        balance_primaries(&mut by_core, cores.len());
+        for (nodes, ordered) in replicas.iter_mut().zip(by_core) {
+            *nodes = ordered.into_iter().map(|core| cores[core]).collect();
+        }
+    }
+
     fn run(&mut self) {
         for round in 0..MAX_ROUNDS {
             for index in 0..self.moved.len() {
@@ -212,6 +232,8 @@ fn pick(random: u64, len: usize) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -276,6 +298,38 @@ mod tests {
         for (size, count) in [(3, 16), (3, 64), (5, 24), (12, 32), (30, 16)] {
             for zones in [1, 2, 3, 1_000] {
                 assert_even_through_changes(size, count, zones);
+            }
+        }
+    }
+
+    /// Returns the layout of 16 cores per node after these memberships.
+    fn after_history(history: impl Iterator<Item = std::ops::Range<u64>>, zones: u64) -> Layout {
+        let replication = ReplicationConfig::default();
+        let mut layout = Layout::bootstrap(2_048, replication, nodes(0..1, zones).remove(0));
+        for members in history {
+            layout = layout.next(nodes(members, zones), replication).balance_cores(&layout, |_| SIXTEEN_CORES);
+        }
+        layout
+    }
+
+    const SIXTEEN_CORES: ShardMap = ShardMap { count: 16, salt: 42 };
+
+    #[test]
+    fn work_spreads_over_survivors_and_cores_after_any_history() {
+        for zones in [1, 3] {
+            let by_threes = after_history((1..=6).map(|step| 0..3 * step), zones);
+            let halved = after_history([0..36, 0..18].into_iter(), zones);
+            let replaced = after_history((0..=6).map(|step| 3 * step..18 + 3 * step), zones);
+            for layout in [by_threes, halved, replaced] {
+                let (mut takeovers, mut primaries) = (BTreeMap::new(), BTreeMap::new());
+                for partition in (0..layout.partitions()).map(Partition) {
+                    let replicas = Vec::from_iter(layout.replicas(partition));
+                    *takeovers.entry((replicas[0], replicas[1])).or_insert(0) += 1;
+                    *primaries.entry((replicas[0], SIXTEEN_CORES.core_of(partition))).or_insert(0) += 1;
+                }
+                let (takeover, fullest) = (takeovers.values().max().unwrap(), primaries.values().max().unwrap());
+                assert!(*takeover <= 2_048 / 18 * 2 / 5, "one survivor takes over {takeover} partitions");
+                assert!(*fullest <= 2_048 * 14 / (18 * 16 * 10), "one core is primary for {fullest} partitions");
             }
         }
     }

@@ -57,3 +57,8 @@ impl Layout {
         (0..self.partitions()).map(|partition| retained(partition).collect()).collect()
     }
 }
+
+/// Hashes three numbers, with the same result on every machine.
+fn scramble(numbers: [usize; 3]) -> u64 {
+    seahash::hash(numbers.map(|number| (number as u64).to_le_bytes()).as_flattened())
+}

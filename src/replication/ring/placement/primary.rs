@@ -3,15 +3,16 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::scramble;
+
 /// Reorders replicas so that each node is primary for 1/K of its partitions, rounded down or up, where K is the number
-/// of replicas per partition. Such an order always exists, by the same argument as in `share`. The other replicas keep
-/// their relative order.
-pub(super) fn balance_primaries(replicas: &mut [Vec<u16>], nodes: usize) {
+/// of replicas per partition. Such an order always exists, by the same argument as in `share`. The order of the other
+/// replicas is pseudo-random, so that many nodes take over from a primary that fails.
+pub(super) fn balance_primaries<T: Copy + Into<usize>>(replicas: &mut [Vec<T>], nodes: usize) {
     let mut primaries = Primaries::new(replicas, nodes);
     primaries.balance();
-    for (replicas, primary) in replicas.iter_mut().zip(primaries.primary) {
-        let index = replicas.iter().position(|node| usize::from(*node) == primary).expect("the primary is a replica");
-        replicas[..=index].rotate_right(1);
+    for (partition, (replicas, primary)) in replicas.iter_mut().zip(primaries.primary).enumerate() {
+        replicas.sort_by_key(|&node| (node.into() != primary, scramble([partition, node.into(), 0])));
     }
 }
 
@@ -34,9 +35,9 @@ struct PrimaryMove {
 }
 
 impl Primaries {
-    fn new(replicas: &[Vec<u16>], nodes: usize) -> Primaries {
+    fn new<T: Copy + Into<usize>>(replicas: &[Vec<T>], nodes: usize) -> Primaries {
         let replicas: Vec<Vec<usize>> =
-            replicas.iter().map(|replicas| replicas.iter().map(|replica| usize::from(*replica)).collect()).collect();
+            replicas.iter().map(|replicas| replicas.iter().map(|replica| (*replica).into()).collect()).collect();
         let primary: Vec<usize> = replicas.iter().map(|replicas| replicas[0]).collect();
         let mut replica_of = vec![Vec::new(); nodes];
         let mut primary_of = vec![BTreeSet::new(); nodes];

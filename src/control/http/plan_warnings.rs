@@ -3,10 +3,28 @@
 use std::collections::BTreeSet;
 
 use sloop_replication::membership::{Plan, PlannedLoad};
+use sloop_replication::ring::View;
 use sloop_wire::ring::region_of;
 
 /// A share is outsized from this percentage of what the node's weight alone would give it.
 const OUTSIZED_PERCENT: u64 = 150;
+
+/// With fewer partitions for each core of the cluster, the cores get uneven shares (docs/operating/scale.md).
+const MIN_PARTITIONS_PER_CORE: usize = 4;
+
+/// Warns if the nodes of the next layout have too many cores for the number of partitions.
+pub(super) fn partition_warning(plan: &Plan, view: &View) -> Option<String> {
+    let members = plan.loads.iter().filter(|load| load.zone.is_some()).filter_map(|load| view.member(load.node));
+    let cores: usize = members.map(|member| usize::from(member.cores.count)).sum();
+    let partitions = usize::from(view.layout.partitions());
+    (partitions < MIN_PARTITIONS_PER_CORE * cores).then(|| {
+        format!(
+            "{cores} cores will share {partitions} partitions, which is fewer than {MIN_PARTITIONS_PER_CORE} per core, so \
+             some will get far more work than others. Use fewer cores, or restore a backup into a cluster with more \
+             `partitions`."
+        )
+    })
+}
 
 /// Warns about missing zones, new regions, outsized shares, and lost replicas that no node can take over.
 pub(super) fn placement_warnings(plan: &Plan) -> Vec<String> {

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use super::access::AuthorizedRequest;
 use super::capacity::{MeanPartitionSize, Shortages, wait_for_reports};
 use super::node_stats::{NodeStats, collect_stats};
-use super::plan_warnings::placement_warnings;
+use super::plan_warnings::{partition_warning, placement_warnings};
 use super::{ApiError, AppState, Phase, Result, request, response};
 use crate::node::NodeContext;
 
@@ -246,6 +246,7 @@ const TRANSFER_OVERHEAD_MS: u64 = 500;
 fn estimate(plan: &Plan, view: &View, stats: &BTreeMap<NodeId, NodeStats>, rate: u64) -> ChangePlan {
     let mean = MeanPartitionSize::new(view, stats);
     let mut warnings = placement_warnings(plan);
+    warnings.extend(partition_warning(plan, view));
     let shortages = Shortages::of_plan(plan, view, stats);
     warnings.extend(shortages.warnings);
     warnings.sort_unstable();

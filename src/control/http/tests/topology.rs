@@ -2,11 +2,11 @@
 
 use sloop_replication::membership::{ChangeKind, CommandError, Plan, PlannedLoad, StagedChange};
 use sloop_replication::ring::{ChangeStep, LayoutChange, LayoutNode, ReplicationConfig, View};
-use sloop_wire::ring::{LayoutId, Partition};
+use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::NodeId;
 
 use super::*;
-use crate::http::plan_warnings::placement_warnings;
+use crate::http::plan_warnings::{partition_warning, placement_warnings};
 
 fn id() -> NodeId {
     NodeId::from_name("node-a")
@@ -169,4 +169,11 @@ fn plan_warns_of_a_forgotten_or_mistyped_zone() {
         assert!(cause.contains(expected), "{cause}");
         assert!(share.contains("1024 partitions instead of the 439"), "{share}");
     }
+}
+
+#[test]
+fn plan_warns_of_fewer_than_four_partitions_per_core() {
+    let warning = |count| partition_warning(&plan(), &View::standalone("node-a", ShardMap { count, salt: 0 }, 64));
+    assert_eq!(warning(16), None);
+    assert!(warning(17).unwrap().starts_with("17 cores will share 64 partitions"));
 }

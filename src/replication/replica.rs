@@ -90,7 +90,13 @@ pub(super) fn serve_when_loaded(
     }
 }
 
-/// Continues a request that has waited for room in the store, and returns its key.
+/// Returns where the response goes, if the request is a merge that is waiting for the store.
+pub(super) fn waiting_merge(state: &mut ShardState, requester: Requester) -> Option<ReplyTo> {
+    let (reply_to, PendingResponse::Load(request)) = state.pending_responses.get_mut(requester)? else { return None };
+    matches!(**request, ReplicaRequest::Merge(_)).then_some(reply_to)
+}
+
+/// Continues a merge that has waited for room in the store, and returns its key.
 pub(super) fn resume(state: &mut ShardState, store: &mut impl LocalStore, requester: Requester) -> Option<Key> {
     let (reply_to, PendingResponse::Load(request)) = state.pending_responses.remove(requester)? else { return None };
     let key = request.key().clone();

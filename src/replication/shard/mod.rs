@@ -638,18 +638,29 @@ impl Shard {
         let mut budget = MAX_RESUMED_BYTES;
         while let Some(task) = tasks.pop_front() {
             if budget == 0
-                && let KeyTask::Write(requester) | KeyTask::Serve(requester) = task
+                && let Some(reply_to) = self.waiting_write(&task)
             {
-                let pending = self.state.pending_responses.get_mut(requester).map(|(reply_to, _)| reply_to);
-                self.state.stalled_writes.extend(pending.or_else(|| self.coordinator.reply_to(requester)));
+                self.state.stalled_writes.push_back(reply_to);
                 continue;
             }
             if newest.as_deref().is_some_and(|newest| newest.is_head() && self.needs_values(&task, newest)) {
                 tasks.push_front(task);
                 return self.state.load_values(load, key.clone(), tasks);
             }
+            let last_lsn = self.state.keys.last_lsn();
             newest = self.run_task(key, task, newest);
-            budget = budget.saturating_sub(newest.as_deref().map_or(0, VersionSet::bytes));
+            if self.state.keys.last_lsn() > last_lsn {
+                budget = budget.saturating_sub(newest.as_deref().map_or(0, VersionSet::bytes));
+            }
+        }
+    }
+
+    /// Returns where the reply goes, if the task is a client's write or a peer's merge that has not timed out.
+    fn waiting_write(&mut self, task: &KeyTask) -> Option<ReplyTo> {
+        match *task {
+            KeyTask::Write(requester) => self.coordinator.reply_to(requester),
+            KeyTask::Serve(requester) => replica::waiting_merge(&mut self.state, requester),
+            _ => None,
         }
     }
 

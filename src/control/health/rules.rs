@@ -8,13 +8,13 @@ use sloop_admin_api::health::{ClusterHealth, Finding, Goal, NoQuorum};
 use sloop_replication::limits::LATE_WRITE_MARGIN;
 use sloop_replication::membership::ClockOffset;
 use sloop_replication::quorum::Quorums;
-use sloop_replication::ring::{Resource, Slowness, View};
+use sloop_replication::ring::{Member, Resource, Slowness, View};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
 use super::availability::Availability;
 use super::finding::Kind;
-use super::model::{Disk, Reports};
+use super::model::{Disk, NodeReport, Reports};
 
 /// Under load, a few hints are always pending, and replicas always differ briefly.
 const NORMAL_HINTS: u64 = 100;
@@ -297,25 +297,26 @@ impl Rules<'_> {
     /// stops all rounds, which its own finding says.
     fn gc_stopped(&self) -> Option<Finding> {
         let view = self.view;
-        let is_absent = |node: NodeId| {
-            let lacks_data = view.layout.contains(node) && !view.has_data(&view.layout, node);
-            let has_failed = self.reports.get(&node).is_some_and(|report| report.disk == Disk::Failed);
-            let name = view.node_name(node);
-            let is_cut_off = self.reports.values().any(|report| report.unreachable.contains(&name));
-            lacks_data || has_failed || is_cut_off
+        let is_absent = |member: &&Member| {
+            let lacks_data = view.layout.contains(member.node) && !view.has_data(&view.layout, member.node);
+            let has_failed = self.reports.get(&member.node).is_some_and(|report| report.disk == Disk::Failed);
+            member.is_removed || !view.is_up(member.node) || lacks_data || has_failed
         };
-        let absent = view
-            .members
-            .iter()
-            .filter(|member| member.is_removed || !view.is_up(member.node) || is_absent(member.node));
-        let absent = BTreeSet::from_iter(absent.map(|member| member.node));
-        if absent.is_empty() || view.change.is_some() {
+        let is_clean = |report: &&NodeReport| report.unreachable.is_empty() && report.corrupt.is_empty();
+        let is_healthy = !view.members.iter().any(|member| is_absent(&member)) && self.reports.values().all(is_clean);
+        if is_healthy || view.change.is_some() {
             return None;
         }
         let (mut count, mut awaited) = (0, BTreeSet::new());
         for partition in (0..view.layout.partitions()).map(Partition) {
-            let participants = view.gc_participants(partition).map(|member| member.node);
-            let missing = Vec::from_iter(participants.filter(|node| absent.contains(node)));
+            // The primary leads the rounds, for which it needs all of its keys, and a link to each participant.
+            let primary = view.layout.replicas(partition).next()?;
+            let report = self.reports.get(&primary);
+            let is_unreachable =
+                |member: &Member| report.is_some_and(|report| report.unreachable.contains(&*member.name));
+            let missing = view.gc_participants(partition).filter(|member| is_absent(member) || is_unreachable(member));
+            let is_restoring = report.is_some_and(|report| report.corrupt.contains(&partition.0));
+            let missing = Vec::from_iter(missing.map(|member| member.node).chain(is_restoring.then_some(primary)));
             count += u32::from(!missing.is_empty());
             awaited.extend(missing);
         }
@@ -323,7 +324,7 @@ impl Rules<'_> {
             Kind::GC_STOPPED.of_cluster(
                 format!("Garbage collection is stopped in {}", self.of_all(count)),
                 format!("It waits for {}, so deleted and expired keys stay on disk.", self.names(&awaited)),
-                "Bring them back, or run `sloop cluster remove` or `replace` for a node that is gone for good.",
+                "Follow the advice for those nodes. If one is gone for good, run `sloop cluster remove` for it.",
             )
         })
     }

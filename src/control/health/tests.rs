@@ -423,6 +423,9 @@ fn stopped_garbage_collection_names_its_share_and_its_cause() {
     cluster.view.cleaned_up = Some(cluster.view.members.iter().map(|member| member.node).collect());
     cluster.stop(&[12]);
     assert_eq!(stopped(&cluster), None, "the staged node has confirmed that it stores nothing");
+    cluster.reports[0].corrupt = (0..PARTITIONS).collect();
+    assert!(stopped(&cluster).unwrap().contains("It waits for n0,"));
+    cluster.reports[0].corrupt.clear();
 
     cluster.stop(&[3]);
     let held = (0..PARTITIONS).filter(|partition| cluster.view.layout.holders(Partition(*partition)).contains(&id(3)));

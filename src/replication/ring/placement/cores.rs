@@ -124,7 +124,6 @@ impl<'a> Search<'a> {
         Search { domains, retained, replicas, nodes, moved, excess }
     }
 
-    /// Tries both kinds of swap for each moved replica, with pseudo-random partners that are the same on every node.
     /// Reorders `replicas` as if each core were a node. This undoes little of the balance between nodes, because it
     /// moves as few primaries as it can.
     fn balance_primary_cores(&self, replicas: &mut [Vec<u16>]) {
@@ -146,6 +145,7 @@ impl<'a> Search<'a> {
         }
     }
 
+    /// Tries both kinds of swap for each moved replica, with pseudo-random partners that are the same on every node.
     fn run(&mut self) {
         for round in 0..MAX_ROUNDS {
             for index in 0..self.moved.len() {

@@ -222,8 +222,8 @@ pub struct MemberStats {
     pub hints: Option<u64>,
     /// Number of partitions that the node no longer replicates, but has not cleaned up.
     pub unowned_partitions: Option<u64>,
-    /// Maximum age of the keys that it has not handed over in those partitions, or null if there are none.
-    pub unowned_ms: Option<u64>,
+    /// Maximum age of its hints and of its keys in those partitions, or null if there are none or the age is unknown.
+    pub handoff_age_ms: Option<u64>,
     /// Number of partitions known to be out of sync with another replica.
     pub out_of_sync_partitions: Option<u64>,
     /// Age of the oldest known divergence from another replica, or null if there is none.

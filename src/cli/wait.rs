@@ -25,7 +25,7 @@ const MAX_STATS_AGE: Duration = Duration::from_millis(250);
 #[argh(subcommand, name = "wait", help_triggers("-h", "--help"))]
 pub(super) struct Wait {
     /// condition to wait for: ready (all members are serving and have their data), no-transfers (no layout change is in
-    /// progress) or converged (all replicas are in sync)
+    /// progress) or converged (the replicas agree on all earlier writes)
     #[argh(option, long = "for")]
     goal: String,
     /// maximum time to wait (default: 30s)
@@ -65,9 +65,10 @@ impl Wait {
 async fn wait(goal: Goal, api: &AdminClient, timeout: Duration) -> Result<(Duration, Option<CliError>), CliError> {
     let started = Instant::now();
     loop {
-        let left = timeout.saturating_sub(started.elapsed());
+        let waited = started.elapsed();
+        let left = timeout.saturating_sub(waited);
         let unmet = match poll_cluster(api, left.clamp(MIN_POLL_TIMEOUT, GET_TIMEOUT)).await? {
-            Ok(cluster) => unmet_reason(goal, &cluster, started.elapsed()).map(CliError::negative),
+            Ok(cluster) => unmet_reason(goal, &cluster, waited).map(CliError::negative),
             Err(error) => Some(error),
         };
         if unmet.is_none() || started.elapsed() >= timeout {
@@ -109,15 +110,14 @@ fn pending_work(node: &MemberStatus, waited: Duration, is_replicated: bool) -> O
     let MemberStatus { name, state, stats, .. } = node;
     let is_new = |age_ms: Option<u64>| age_ms.is_some_and(|age| Duration::from_millis(age) + MAX_STATS_AGE < waited);
     let is_verified = is_new(stats.in_sync_age_ms);
-    // That age covers the hints too.
-    let has_old_difference = !is_new(stats.out_of_sync_ms);
-    if has_old_difference && let Some(hints @ 1..) = stats.hints {
+    let has_old_handoff = !is_new(stats.handoff_age_ms);
+    if has_old_handoff && let Some(hints @ 1..) = stats.hints {
         Some(format!("{name} has {hints} hints to deliver"))
-    } else if !is_new(stats.unowned_ms)
-        && let Some(partitions @ 1..) = stats.unowned_partitions
-    {
+    } else if has_old_handoff && let Some(partitions @ 1..) = stats.unowned_partitions {
         Some(format!("{name} has keys of {partitions} partitions that it no longer replicates"))
-    } else if has_old_difference && let Some(partitions @ 1..) = stats.out_of_sync_partitions {
+    } else if !is_new(stats.out_of_sync_ms)
+        && let Some(partitions @ 1..) = stats.out_of_sync_partitions
+    {
         Some(format!("{name} is out of sync in {partitions} partitions"))
     } else if is_replicated && *state == MemberState::Member && !is_verified {
         Some(format!("{name} has not been seen in sync since the wait started"))
@@ -173,13 +173,13 @@ mod tests {
 
     #[test]
     fn work_from_after_the_start_does_not_delay_convergence() {
-        for (out_of_sync_ms, unowned_ms, is_converged) in
+        for (out_of_sync_ms, handoff_age_ms, is_converged) in
             [(3_000, 3_000, true), (5_000, 3_000, false), (3_000, 5_000, false)]
         {
             let mut cluster = converged();
             let stats = &mut cluster.nodes[0].stats;
             (stats.hints, stats.out_of_sync_partitions, stats.unowned_partitions) = (Some(5), Some(1), Some(2));
-            (stats.out_of_sync_ms, stats.unowned_ms) = (Some(out_of_sync_ms), Some(unowned_ms));
+            (stats.out_of_sync_ms, stats.handoff_age_ms) = (Some(out_of_sync_ms), Some(handoff_age_ms));
             assert_eq!(unmet_reason(Goal::Converged, &cluster, Duration::from_secs(4)).is_none(), is_converged);
         }
     }

@@ -85,7 +85,7 @@ fn local_stats(node: &NodeContext, since: Option<u64>) -> NodeStats {
         wal_bytes: Some(status.wal_bytes),
         hints: Some(status.hints),
         unowned_partitions: Some(status.unowned_partitions),
-        unowned_ms: status.unowned_age.map(millis),
+        handoff_age_ms: status.handoff_age.filter(|age| *age < Duration::MAX).map(millis),
         out_of_sync_partitions: Some(status.out_of_sync_partitions),
         out_of_sync_ms: status.out_of_sync_age.map(millis),
         in_sync_age_ms: status.in_sync_age.map(millis),

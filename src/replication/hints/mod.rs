@@ -73,6 +73,8 @@ struct StoredHint {
     in_flight: bool,
     not_before: Instant,
     since: Instant,
+    /// When its last delivery started.
+    sent_at: Instant,
 }
 
 /// A hint that is being delivered. If the hint is renewed in the meantime, it is delivered again.
@@ -81,6 +83,17 @@ pub(crate) struct HintDelivery {
     pub(crate) target: NodeId,
     pub(crate) key: Key,
     pub(crate) lsn: Lsn,
+}
+
+impl TargetHints {
+    fn forget_timestamp(&mut self, since: Instant) {
+        if let Entry::Occupied(mut count) = self.counts_by_timestamp.entry(since) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
 }
 
 impl HintTable {
@@ -137,7 +150,14 @@ impl HintTable {
                 hint.lsn = lsn;
             }
             None => {
-                let hint = StoredHint { counted, lsn, in_flight: false, not_before: Instant(0), since: self.now };
+                let hint = StoredHint {
+                    counted,
+                    lsn,
+                    in_flight: false,
+                    not_before: Instant(0),
+                    since: self.now,
+                    sent_at: self.now,
+                };
                 target_hints.keys.insert(key, hint);
                 *target_hints.counts_by_timestamp.entry(self.now).or_default() += 1;
                 self.bytes += bytes;
@@ -222,6 +242,7 @@ impl HintTable {
             }
             if !hint.in_flight && now >= hint.not_before && hint.lsn <= durable {
                 hint.in_flight = true;
+                hint.sent_at = self.now;
                 due.push(HintDelivery { target, key: key.clone(), lsn: hint.lsn });
             }
         }
@@ -242,9 +263,15 @@ impl HintTable {
     pub(crate) fn on_delivered(&mut self, delivery: &HintDelivery) -> bool {
         let target_hints = self.finish(delivery);
         target_hints.window = (target_hints.window + 1).min(MAX_HINTS_IN_FLIGHT);
-        let is_current = target_hints.keys[&delivery.key].lsn == delivery.lsn;
+        let hint = target_hints.keys.get_mut(&delivery.key).expect("a hint stays while it is in flight");
+        let is_current = hint.lsn == delivery.lsn;
         if is_current {
             self.remove(delivery.target, &delivery.key);
+        } else {
+            // Only the writes since the start of this delivery are left.
+            *target_hints.counts_by_timestamp.entry(hint.sent_at).or_default() += 1;
+            let since = std::mem::replace(&mut hint.since, hint.sent_at);
+            target_hints.forget_timestamp(since);
         }
         is_current
     }
@@ -329,13 +356,8 @@ impl HintTable {
 
     fn remove(&mut self, target: NodeId, key: &Key) {
         let target_hints = self.targets.get_mut(&target).expect("the caller has just found the target");
-        if let Some(StoredHint { since, .. }) = target_hints.keys.remove(key)
-            && let Entry::Occupied(mut count) = target_hints.counts_by_timestamp.entry(since)
-        {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
-            }
+        if let Some(StoredHint { since, .. }) = target_hints.keys.remove(key) {
+            target_hints.forget_timestamp(since);
         }
         self.bytes -= HINT_BYTES + key.as_bytes().len();
         self.count -= 1;

@@ -42,6 +42,18 @@ fn hint_renewed_in_flight_is_delivered_again() {
 }
 
 #[test]
+fn hint_of_a_hot_key_is_only_as_old_as_its_last_delivery() {
+    let mut hints = hints(1);
+    hints.tick(Instant(5));
+    let due = hints.next_batch(TARGET, LOCAL_HINTS_IN_FLIGHT, 0, Instant(5), Lsn(1));
+    hints.tick(Instant(7));
+    hints.insert(TARGET, key(0), true, Lsn(2));
+    assert_eq!(hints.oldest(), Some(Instant(0)));
+    hints.on_delivered(&due[0]);
+    assert_eq!(hints.oldest(), Some(Instant(5)));
+}
+
+#[test]
 fn failing_hints_do_not_block_others() {
     let (mut hints, mut now) = (hints(3 * MIN_HINTS_IN_FLIGHT), Instant(0));
     for _ in 0..6 {

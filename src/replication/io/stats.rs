@@ -119,8 +119,9 @@ pub struct Stats {
     pub unowned_keys_removed: u64,
     /// Partitions that this node does not replicate but still has keys of.
     pub unowned_partitions: u64,
-    /// The time before which cleanup has handed over all such keys, or `None` if there are none.
-    pub unowned_since: Option<Instant>,
+    /// The time before which all such keys and all hints have been handed over, or `None` if there are none. It is 0 if
+    /// they may be from an earlier run.
+    pub handoff_since: Option<Instant>,
     /// Garbage collection rounds that this shard led, and those that failed.
     pub rounds: u64,
     pub rounds_failed: u64,

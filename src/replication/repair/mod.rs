@@ -94,7 +94,7 @@ impl Repair {
     pub(crate) fn add_stats(&self, stats: Stats) -> Stats {
         Stats {
             unowned_partitions: self.cleanup.partitions_with_data() as u64,
-            unowned_since: self.cleanup.unowned_since(),
+            handoff_since: self.cleanup.unowned_since(),
             transfers: self.transfers.total,
             transfers_left: self.transfers.remaining.len() as u64,
             ..self.anti_entropy.add_stats(stats)

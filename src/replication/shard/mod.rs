@@ -275,7 +275,12 @@ impl Shard {
             ..self.state.stats
         };
         let stats = self.state.throttle.add_stats(self.repair.add_stats(stats));
-        Stats { differing_since: stats.differing_since.into_iter().chain(hints.oldest()).min(), ..stats }
+        let with_hints = |since: Option<Instant>| since.into_iter().chain(hints.oldest()).min();
+        Stats {
+            differing_since: with_hints(stats.differing_since),
+            handoff_since: with_hints(stats.handoff_since),
+            ..stats
+        }
     }
 
     /// Returns where and why the shard does not vote on linearizable keys.

@@ -57,8 +57,8 @@ pub struct NodeStatus {
     pub leaves_rate: u64,
     /// The current limit on background work, in bytes per second.
     pub background_rate: u64,
-    /// Maximum age of the keys of `unowned_partitions`, if there are any.
-    pub unowned_age: Option<Duration>,
+    /// Maximum age of the hints and the keys of `unowned_partitions`, if any. It is [`Duration::MAX`] if unknown.
+    pub handoff_age: Option<Duration>,
     /// Age of the oldest known divergence, if there is one.
     pub out_of_sync_age: Option<Duration>,
     /// Time since all shared partitions were last in sync with all replicas, or `None` if they never were.
@@ -82,7 +82,7 @@ impl NodeStatus {
             leaves: stats.leaves_differing,
             leaves_synced: stats.leaves_synced,
             background_rate: stats.background_rate,
-            unowned_age: stats.unowned_since.map(age),
+            handoff_age: stats.handoff_since.map(|since| if since == Instant(0) { Duration::MAX } else { age(since) }),
             out_of_sync_age: stats.differing_since.map(age),
             in_sync_age: stats.in_sync_at.map(age),
             ..NodeStatus::default()
@@ -124,7 +124,7 @@ impl NodeStatus {
             leaves_synced: self.leaves_synced + other.leaves_synced,
             leaves_rate: self.leaves_rate + other.leaves_rate,
             background_rate: self.background_rate + other.background_rate,
-            unowned_age: self.unowned_age.max(other.unowned_age),
+            handoff_age: self.handoff_age.max(other.handoff_age),
             out_of_sync_age: self.out_of_sync_age.max(other.out_of_sync_age),
             in_sync_age: self.in_sync_age.zip(other.in_sync_age).map(|(a, b)| a.max(b)),
         }

@@ -33,8 +33,8 @@ pub(crate) struct Cleanup {
 struct Leftovers {
     /// All that was stored before this time has been handed over.
     since: Instant,
-    /// A time before the start of the partition's running or next session.
-    queued_at: Instant,
+    /// What `since` becomes if the partition's running or next session succeeds.
+    next_since: Instant,
 }
 
 impl Cleanup {
@@ -67,7 +67,9 @@ impl Cleanup {
         self.pending.clone_from(&self.unreplicated_partitions);
         self.pending.retain(|partition| trees.summary(*partition).keys > 0);
         let now = state.now.instant;
-        let new = Leftovers { since: std::mem::replace(&mut self.checked_at, now), queued_at: now };
+        // A session leaves out the keys that have hints.
+        let next_since = state.hints.oldest().unwrap_or(now);
+        let new = Leftovers { since: std::mem::replace(&mut self.checked_at, now), next_since };
         let previous = std::mem::take(&mut self.with_data);
         self.with_data
             .extend(self.pending.iter().map(|partition| (*partition, *previous.get(partition).unwrap_or(&new))));
@@ -75,7 +77,7 @@ impl Cleanup {
             self.pending.retain(|partition| *partition != busy);
         }
         for partition in &self.pending {
-            self.with_data.entry(*partition).and_modify(|leftovers| leftovers.queued_at = now);
+            self.with_data.entry(*partition).and_modify(|leftovers| leftovers.next_since = next_since);
         }
     }
 
@@ -83,7 +85,7 @@ impl Cleanup {
     pub(crate) fn on_session_ended(&mut self, partition: Partition, succeeded: bool) {
         self.pending.retain(|other| *other != partition);
         if succeeded && let Some(leftovers) = self.with_data.get_mut(&partition) {
-            leftovers.since = leftovers.queued_at;
+            leftovers.since = leftovers.next_since;
         }
     }
 

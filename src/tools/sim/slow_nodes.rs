@@ -104,6 +104,10 @@ impl Phase<'_> {
             self.blamed.clone_from(&self.faulty);
         }
         self.set_fault(true);
+        if self.fault == Fault::StallingLog {
+            // The fault begins with its first stall.
+            self.serve(Duration::from_micros(1_000_000 - self.world.cluster.env.now.0 % 1_000_000), false)?;
+        }
         self.serve_with_flaps(DETECTION_TIME, false)?;
         if matches!(self.fault, Fault::PacketLoss | Fault::Reads) {
             let until = self.world.cluster.env.now + (RANDOM_DETECTION_TIME - DETECTION_TIME);

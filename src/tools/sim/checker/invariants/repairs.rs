@@ -105,6 +105,10 @@ pub(super) struct RepairIsolation(BTreeMap<ShardId, BTreeMap<Peer, Instant>>);
 
 impl Invariant for RepairIsolation {
     fn observe(&mut self, _: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+        // A shard cannot start repairs while it is paused.
+        if let Observation::Resuming { node, core, .. } = observation {
+            self.0.remove(&(*node, *core));
+        }
         let Observation::Tick { node, core, shard, divergences, .. } = observation else {
             return clear_on_restart(&mut self.0, observation);
         };

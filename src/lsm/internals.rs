@@ -4,6 +4,7 @@
 //! The hidden items may change in any release, so `Cargo.toml` pins both crates exactly. Review this file, and the
 //! on-disk format in `manifest.rs`, when upgrading them.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use fjall::{AbstractTree, Database, DatabaseBuilder, Keyspace, KvSeparationOptions, Slice};
-use lsm_tree::compaction::filter::ItemAccessor;
+use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 use lsm_tree::compaction::{MoveDown, PullDown};
 use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
 use lsm_tree::table::block::Header;
@@ -27,7 +28,7 @@ use lsm_tree::{
 use super::error::error;
 use super::garbage::Footprint;
 use super::levels::{EMPTY_LEVEL, Levels, Merge};
-use super::writeback::{Writeback, WritebackFactory};
+use super::writeback::{CHECK_BYTES, Writeback};
 use super::{LsmError, Tree, TreeFile};
 
 /// The directory of the keyspace in which fjall lists the others.
@@ -206,9 +207,39 @@ pub(super) fn database_builder(path: &Path) -> DatabaseBuilder<Database> {
     builder.with_compaction_filter_factories(Arc::new(|_| Some(Arc::new(WritebackFactory))))
 }
 
-/// Returns the size of an entry that a merge copies, or `None` if its value is in a blob file.
-pub(super) fn inline_bytes(item: &ItemAccessor<'_>) -> lsm_tree::Result<Option<usize>> {
-    Ok(if item.is_indirection() { None } else { Some(item.key().len() + item.value()?.len()) })
+thread_local! {
+    /// Carries a [`Writeback`] to [`WritebackFactory`], which fjall calls on the thread that runs the merge.
+    static NEXT_MERGE: Cell<Option<Writeback>> = const { Cell::new(None) };
+}
+
+/// Makes the compaction filter of each merge, which is fjall's only way to run our code for its entries.
+struct WritebackFactory;
+
+/// Keeps every entry.
+struct WritebackFilter(Option<Writeback>);
+
+impl Factory for WritebackFactory {
+    fn name(&self) -> &'static str {
+        "writeback"
+    }
+
+    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
+        Box::new(WritebackFilter(NEXT_MERGE.take()))
+    }
+}
+
+impl CompactionFilter for WritebackFilter {
+    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
+        if let Some(writeback) = &mut self.0 {
+            // The merge may move a blob, whose size is not known without reading it.
+            writeback.on_entry(if item.is_indirection() {
+                CHECK_BYTES
+            } else {
+                item.key().len() + item.value()?.len()
+            });
+        }
+        Ok(Verdict::Keep)
+    }
 }
 
 /// Returns whether `dir` holds fjall's list of keyspaces.
@@ -443,7 +474,9 @@ impl Tree {
     /// Runs a merge. fjall compresses its output, and splits it into tables of 64 MB.
     fn pull_down(&self, source: u8, dest: u8) -> Result<(), LsmError> {
         let strategy = Arc::new(PullDown(source, dest));
-        let merged = Writeback::new(self).during_merge(|| self.data.tree.compact(strategy, self.oldest_snapshot()));
+        NEXT_MERGE.set(Some(Writeback::new(self)));
+        let merged = self.data.tree.compact(strategy, self.oldest_snapshot());
+        NEXT_MERGE.set(None);
         self.update_filters();
         merged.map_err(|cause| self.compaction_error(cause))
     }

@@ -4,32 +4,23 @@
 //! thread that writes a file therefore syncs it as it grows, like RocksDB with `strict_bytes_per_sync`. It waits for
 //! each sync, so it cannot get ahead of a slow disk.
 
-use std::cell::Cell;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
-
-use super::internals::inline_bytes;
 use super::{Activity, Tree};
 
 /// Number of unsynced bytes at which a file is synced.
 pub(super) const SYNC_BYTES: u64 = 1024 * 1024;
 
 /// Number of bytes of entries after which the sizes of the files are checked.
-const CHECK_BYTES: usize = SYNC_BYTES as usize / 8;
+pub(super) const CHECK_BYTES: usize = SYNC_BYTES as usize / 8;
 
 /// A complete table or blob file ends with a trailer of this size, which starts with the magic.
 const TRAILER_BYTES: u64 = 38;
 const TRAILER_MAGIC: [u8; 4] = *b"SFA!";
-
-thread_local! {
-    /// Carries a [`Writeback`] to [`WritebackFactory`], which fjall calls on the thread that runs the merge.
-    static NEXT_MERGE: Cell<Option<Writeback>> = const { Cell::new(None) };
-}
 
 /// Syncs the files of one flush, merge or rebuild step. fjall does not tell which files these are, so it watches all
 /// new files of the tree until they are complete.
@@ -52,14 +43,6 @@ impl Writeback {
         activity.writers.fetch_add(1, Relaxed);
         let dirs = [(tables, table_id), (blobs, blob_id)];
         Writeback { dirs, files: Vec::new(), has_new_files: true, unchecked_bytes: 0, activity }
-    }
-
-    /// Runs a merge on this thread, and syncs its output.
-    pub(super) fn during_merge<T>(self, merge: impl FnOnce() -> T) -> T {
-        NEXT_MERGE.set(Some(self));
-        let result = merge();
-        NEXT_MERGE.set(None);
-        result
     }
 
     /// Counts an entry of size `bytes`, and syncs the files that have grown by [`SYNC_BYTES`].
@@ -117,32 +100,6 @@ impl Drop for Writeback {
 fn is_complete(file: &File, bytes: u64) -> bool {
     let mut magic = [0; TRAILER_MAGIC.len()];
     bytes >= TRAILER_BYTES && file.read_exact_at(&mut magic, bytes - TRAILER_BYTES).is_ok() && magic == TRAILER_MAGIC
-}
-
-/// Makes the compaction filter of each merge, which is fjall's only way to run our code for its entries.
-pub(super) struct WritebackFactory;
-
-/// Keeps every entry.
-struct WritebackFilter(Option<Writeback>);
-
-impl Factory for WritebackFactory {
-    fn name(&self) -> &'static str {
-        "writeback"
-    }
-
-    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(WritebackFilter(NEXT_MERGE.take()))
-    }
-}
-
-impl CompactionFilter for WritebackFilter {
-    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        if let Some(writeback) = &mut self.0 {
-            // The merge may move a blob, whose size is not known without reading it.
-            writeback.on_entry(inline_bytes(&item)?.unwrap_or(CHECK_BYTES));
-        }
-        Ok(Verdict::Keep)
-    }
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ pub fn check_key(key: &Key, operations: &[Operation], timeline: &Timeline) -> Ve
     {
         fields::check(key, operations, timeline)
     } else {
-        ordinary::check(key, operations, timeline, ordinary::FieldRules::default())
+        ordinary::check(key, operations, timeline, None)
     };
     for operation in operations {
         if operation.options.must_succeed && matches!(operation.outcome, Outcome::Rejected | Outcome::Unknown) {

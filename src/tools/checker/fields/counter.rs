@@ -13,7 +13,7 @@ use crate::history::{Action, OpId, Operation, Patch, Replaces, Timeline, Timesta
 use crate::ordinary::Write;
 
 /// The writes that concern one counter.
-pub(crate) struct Counter<'a> {
+pub(super) struct Counter<'a> {
     timeline: &'a Timeline,
     amounts: Vec<i64>,
     /// The removes, puts and deletes that may have reset the counter.
@@ -39,10 +39,10 @@ impl<'a> Counter<'a> {
             Replaces::Current => write.settled_at >= created_at,
             Replaces::Nothing => false,
         };
-        let resets = Vec::from_iter(writes.iter().filter(may_reach).filter(|write| may_reset(write, name)));
+        let resets = Vec::from_iter(writes.iter().filter(may_reach).filter(|write| write.may_reset(name)));
         let changes = writes.iter().filter(may_reach);
         let changes = Vec::from_iter(
-            changes.filter(|write| may_change(write, name) || write.settled_at >= lifetimes.first_expiry),
+            changes.filter(|write| write.may_change(name) || write.settled_at >= lifetimes.first_expiry),
         );
         let first_reset = resets.first().map_or(Timestamp::NEVER, |reset| reset.operation.start);
         // The tombstone of an expired counter is as old as the patch that has found it expired.
@@ -97,7 +97,7 @@ impl<'a> Counter<'a> {
     }
 
     /// Returns whether `read` may count `add`, although it reflects `remove`, which had seen that add.
-    pub(crate) fn may_count_again(&self, add: &Write<'_>, remove: &Write<'_>, read: &Operation) -> bool {
+    pub(super) fn may_count_again(&self, add: &Write<'_>, remove: &Write<'_>, read: &Operation) -> bool {
         // Of concurrent resets, the one with the latest timestamp wins. Two attempts of a remove are concurrent too.
         let may_win = |other: &&Write<'_>| {
             other.operation.start <= read.end
@@ -108,16 +108,4 @@ impl<'a> Counter<'a> {
         };
         self.unreliable_from <= read.end || self.resets.iter().any(may_win)
     }
-}
-
-fn may_reset(write: &Write<'_>, name: &str) -> bool {
-    match &write.operation.action {
-        Action::Patch(patch) => patch.remove.contains(name),
-        _ => write.replaces != Replaces::Nothing,
-    }
-}
-
-/// Returns whether the write adds to the counter `name`, or may reset it.
-pub(super) fn may_change(write: &Write<'_>, name: &str) -> bool {
-    may_reset(write, name) || write.patch().is_some_and(|patch| patch.add.contains_key(name))
 }

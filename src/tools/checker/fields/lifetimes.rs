@@ -9,13 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_wire::message::Field;
 use sloop_wire::types::{Key, Value};
 
-use super::counter;
 use crate::history::{Action, OpId, Operation, Outcome, Patch, Replaces, Timeline, Timestamp};
 use crate::ordinary::Write;
 use crate::violation::{Violation, ViolationKind};
 
 /// The TTLs that patches have given one key.
-pub(crate) struct Lifetimes<'a> {
+pub(super) struct Lifetimes<'a> {
     timeline: &'a Timeline,
     /// All writes of the key, ordered by their start.
     writes: &'a [Write<'a>],
@@ -97,7 +96,7 @@ impl<'a> Lifetimes<'a> {
     }
 
     /// Returns whether `read` may find that what was written at `time` has expired with the key.
-    pub(crate) fn may_have_expired(&self, time: Timestamp, read: &Operation) -> bool {
+    pub(super) fn may_have_expired(&self, time: Timestamp, read: &Operation) -> bool {
         self.expired_before.get(&read.id).is_some_and(|expired_before| time <= *expired_before)
     }
 
@@ -128,11 +127,7 @@ impl<'a> Lifetimes<'a> {
                 |patch: &Patch| patch.set.get(&*field.name).is_some_and(|set| set.as_bytes() == value.as_bytes());
             let mut writers =
                 self.writes.iter().take_while(|write| write.operation.start <= read.end).filter(|write| {
-                    if field.is_counter {
-                        counter::may_change(write, &field.name)
-                    } else {
-                        write.patch().is_some_and(sets)
-                    }
+                    if field.is_counter { write.may_change(&field.name) } else { write.patch().is_some_and(sets) }
                 });
             writers.next().is_some_and(is_covered) && writers.all(is_covered)
         };

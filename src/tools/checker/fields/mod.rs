@@ -11,11 +11,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_wire::message::Field;
 use sloop_wire::types::{Key, Value};
 
-pub(crate) use self::counter::Counter;
-pub(crate) use self::lifetimes::Lifetimes;
-use crate::history::{Action, OpId, Operation, Outcome, Patch, Replaces, Timeline};
+use self::counter::Counter;
+use self::lifetimes::Lifetimes;
+use crate::history::{Action, OpId, Operation, Outcome, Patch, Replaces, Timeline, Timestamp};
 use crate::ordinary::{self, FieldRules, Write};
 use crate::violation::{Violation, ViolationKind};
+
+/// The rules of one field or counter.
+struct Rules<'a> {
+    lifetimes: &'a Lifetimes<'a>,
+    counter: Option<&'a Counter<'a>>,
+}
+
+impl FieldRules for Rules<'_> {
+    fn is_counter(&self) -> bool {
+        self.counter.is_some()
+    }
+
+    fn may_have_expired(&self, time: Timestamp, read: &Operation) -> bool {
+        self.lifetimes.may_have_expired(time, read)
+    }
+
+    fn may_count_again(&self, add: &Write<'_>, remove: &Write<'_>, read: &Operation) -> bool {
+        self.counter.is_some_and(|counter| counter.may_count_again(add, remove, read))
+    }
+}
 
 pub(crate) fn check(key: &Key, operations: &[Operation], timeline: &Timeline) -> Vec<Violation> {
     let mut fields = BTreeSet::from([None]);
@@ -34,9 +54,9 @@ pub(crate) fn check(key: &Key, operations: &[Operation], timeline: &Timeline) ->
     for field in fields {
         let counter = field.as_ref().filter(|field| field.is_counter);
         let counter = counter.map(|field| Counter::new(&field.name, &writes, &originals, &lifetimes, timeline));
-        let rules = FieldRules { lifetimes: field.is_some().then_some(&lifetimes), counter: counter.as_ref() };
-        for mut violation in ordinary::check(key, &project(field.as_ref(), rules.counter, operations), timeline, rules)
-        {
+        let rules = Rules { lifetimes: &lifetimes, counter: counter.as_ref() };
+        let projected = project(field.as_ref(), rules.counter, operations);
+        for mut violation in ordinary::check(key, &projected, timeline, field.is_some().then_some(&rules)) {
             if let Some(Field { name, is_counter }) = &field {
                 violation.message += &format!(", in the {} {name:?}", if *is_counter { "counter" } else { "field" });
             }

@@ -20,7 +20,6 @@ use sloop_wire::limits::MIN_RETRY_AGE;
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::types::{Key, Value};
 
-use crate::fields::{Counter, Lifetimes};
 use crate::history::{AchievedLevel, Action, OpId, Operation, Outcome, Patch, Replaces, Timeline, Timestamp};
 use crate::violation::{Violation, ViolationKind};
 
@@ -34,12 +33,15 @@ const MAX_MISSING_VALUES: usize = 20;
 const MAX_SURVIVAL_READS: usize = 64;
 
 /// What else affects the values, if they are those of one field of a key.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct FieldRules<'a> {
-    /// The TTLs of the key.
-    pub lifetimes: Option<&'a Lifetimes<'a>>,
-    /// The counter, if the values are its adds.
-    pub counter: Option<&'a Counter<'a>>,
+pub(crate) trait FieldRules {
+    /// Returns whether the values are the adds of a counter.
+    fn is_counter(&self) -> bool;
+
+    /// Returns whether the TTL of the key may have ended between `time` and the read.
+    fn may_have_expired(&self, time: Timestamp, read: &Operation) -> bool;
+
+    /// Returns whether the read may count an add that has been removed.
+    fn may_count_again(&self, add: &Write<'_>, remove: &Write<'_>, read: &Operation) -> bool;
 }
 
 /// A put, delete or patch that may have taken effect.
@@ -77,7 +79,7 @@ struct Read<'a> {
 struct KeyHistory<'a> {
     key: &'a Key,
     timeline: &'a Timeline,
-    rules: FieldRules<'a>,
+    rules: Option<&'a dyn FieldRules>,
     writes: Vec<Write<'a>>,
     /// The blind writes, each with the position in this list of the last one before it that has a later cutoff.
     blind_writes: Vec<(usize, Option<usize>)>,
@@ -87,11 +89,16 @@ struct KeyHistory<'a> {
     listings: Vec<Read<'a>>,
 }
 
-pub(crate) fn check(key: &Key, operations: &[Operation], timeline: &Timeline, rules: FieldRules<'_>) -> Vec<Violation> {
+pub(crate) fn check(
+    key: &Key,
+    operations: &[Operation],
+    timeline: &Timeline,
+    rules: Option<&dyn FieldRules>,
+) -> Vec<Violation> {
     let mut operations: Vec<&Operation> = operations.iter().collect();
     operations.sort_by_key(|operation| operation.start);
     let mut writes = Vec::from_iter(operations.iter().filter_map(|operation| Write::new(operation, timeline)));
-    if rules.counter.is_some() {
+    if rules.is_some_and(FieldRules::is_counter) {
         // A late remove cannot tell the adds apart, so it does not keep the later ones.
         for write in &mut writes {
             write.cutoff = write.settled_at;
@@ -146,6 +153,16 @@ impl<'a> Write<'a> {
 
     pub(crate) fn patch(&self) -> Option<&'a Patch> {
         if let Action::Patch(patch) = &self.operation.action { Some(patch) } else { None }
+    }
+
+    /// Returns whether the write may reset the counter `name`.
+    pub(crate) fn may_reset(&self, name: &str) -> bool {
+        self.patch().map_or(self.replaces != Replaces::Nothing, |patch| patch.remove.contains(name))
+    }
+
+    /// Returns whether the write adds to the counter `name`, or may reset it.
+    pub(crate) fn may_change(&self, name: &str) -> bool {
+        self.may_reset(name) || self.patch().is_some_and(|patch| patch.add.contains_key(name))
     }
 
     /// Returns whether the reply says that a blind write has replaced all that it overlaps.
@@ -342,7 +359,7 @@ impl<'a> KeyHistory<'a> {
 
     /// Returns whether some read proves that the write at `index` has not replaced `write`.
     fn has_survived(&self, write: &Write<'_>, index: usize) -> bool {
-        self.rules.counter.is_none()
+        !self.rules.is_some_and(FieldRules::is_counter)
             && write.ran_once
             && self.writes[index].ran_once
             && write
@@ -385,7 +402,7 @@ impl<'a> KeyHistory<'a> {
     }
 
     fn may_have_expired_with_key(&self, written_at: Timestamp, read: &Read<'_>) -> bool {
-        self.rules.lifetimes.is_some_and(|lifetimes| lifetimes.may_have_expired(written_at, read.operation))
+        self.rules.is_some_and(|rules| rules.may_have_expired(written_at, read.operation))
     }
 
     /// Returns whether `read` explains the write at `index`.
@@ -483,8 +500,9 @@ impl<'a> KeyHistory<'a> {
                 continue;
             };
             // An expiry is one more reset, which may win over the replacer.
-            if let Some(counter) = self.rules.counter
-                && (counter.may_count_again(write, replacer, read.operation)
+            if let Some(rules) = self.rules
+                && rules.is_counter()
+                && (rules.may_count_again(write, replacer, read.operation)
                     || self.may_have_expired_with_key(replacer.operation.start, read))
             {
                 continue;

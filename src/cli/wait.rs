@@ -105,7 +105,7 @@ fn unmet_reason(goal: Goal, cluster: &ClusterStatus, waited: Duration) -> Option
 }
 
 /// Returns why a healthy node may still differ from other replicas in a write from before the wait. Under load, there
-/// are always newer hints, differences and copies on fallbacks. Only comparisons made during the wait count as evidence.
+/// are always newer hints, differences and copies on fallbacks. Only comparisons made during the wait count.
 fn pending_work(node: &MemberStatus, waited: Duration, is_replicated: bool) -> Option<String> {
     let MemberStatus { name, state, stats, .. } = node;
     let is_new = |age_ms: Option<u64>| age_ms.is_some_and(|age| Duration::from_millis(age) + MAX_STATS_AGE < waited);

@@ -49,7 +49,7 @@ impl Activity {
         self.flushed_bytes.load(Relaxed)
     }
 
-    /// Returns about how many bytes of flushes, merges and rebuilds a group commit may expect to wait for now. It counts
+    /// Returns about how many bytes of flushes, merges and rebuilds a group commit may have to wait for now. It counts
     /// at most two of them, because jobs pile up on a disk that is slow.
     pub fn background_bytes(&self) -> u64 {
         self.writers.load(Relaxed).min(2) * SYNC_BYTES

@@ -19,7 +19,7 @@ pub(super) fn partition_warning(plan: &Plan, view: &View) -> Option<String> {
     let partitions = usize::from(view.layout.partitions());
     (partitions < MIN_PARTITIONS_PER_CORE * cores).then(|| {
         format!(
-            "{cores} cores will share {partitions} partitions, which is fewer than {MIN_PARTITIONS_PER_CORE} per core, so \
+            "{cores} cores will share {partitions} partitions, fewer than {MIN_PARTITIONS_PER_CORE} per core, so \
              some will get far more work than others. Use fewer cores, or restore a backup into a cluster with more \
              `partitions`."
         )

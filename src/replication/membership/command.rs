@@ -172,7 +172,7 @@ pub enum CommandError {
     )]
     Unresponsive { names: Vec<String> },
     #[error(
-        "{name} is staged but down, and after this change it would stop garbage collection in all partitions: start it, \
+        "{name} is staged but down, and after this change it would stop garbage collection everywhere: start it, \
          or run `sloop cluster remove {name}`"
     )]
     StagedNodeDown { name: Arc<str> },

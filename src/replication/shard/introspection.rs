@@ -56,7 +56,7 @@ impl Shard {
         self.coordinator.has_stragglers_older_than(self.state.now.instant, age)
     }
 
-    /// Returns the hedge delay for reads, and the p99 latency of each peer that has served one. Both exclude round trips.
+    /// Returns the hedge delay for reads, and the p99 latency of each peer that has served one, less round trips.
     pub fn read_hedge_delay(&self) -> (Duration, Vec<Duration>) {
         (self.state.peers.hedge_delay(), self.state.peers.p99s().collect())
     }

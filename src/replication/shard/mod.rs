@@ -376,7 +376,7 @@ impl Shard {
         true
     }
 
-    /// Continues an admitted write that has waited for room in the store, and returns about how many bytes it has logged.
+    /// Continues an admitted write that has waited for room in the store, and estimates the bytes that it has logged.
     fn resume_admitted(&mut self, requester: Requester, store: &mut impl LocalStore) -> usize {
         let state = &mut self.state;
         let key =

@@ -4,7 +4,7 @@
 //! makes all written values distinct. Siblings merge to the union of their changes, so no item is added twice and no
 //! removed item reappears. Each client also checks that it reads its own writes.
 //!
-//! Carts with a TTL have fields instead. Each belongs to one client, which fills it, and then checks out or abandons it.
+//! Carts with a TTL have fields instead. Each belongs to one client, which fills it, and checks out or abandons it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

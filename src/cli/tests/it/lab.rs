@@ -135,7 +135,7 @@ fn soak_test_detects_uncollected_tombstones() {
     for (field, from, to) in [
         ("tombstone_grace", "\"3s\"", "\"1h\""),
         ("duration", "\"45s\"", "\"12s\""),
-        ("\nrate", "800\n", "200\n"),
+        ("\nrate", "400\n", "200\n"),
         ("at_most", "25", "1"),
     ] {
         let from = format!("{field} = {from}");
@@ -170,7 +170,7 @@ fn interrupted_experiment_keeps_its_metrics() {
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     let stderr = Finished::wait(child).stderr;
     assert!(has_metrics() && stderr.contains("the metrics collected so far are in"), "{stderr}");
-    assert_eq!(list_files(&result(dir.path())).len(), 1, "the data of the nodes is removed");
+    assert_eq!(list_files(&result(dir.path())).len(), 2, "only the metrics and the history are left");
 }
 
 #[test]

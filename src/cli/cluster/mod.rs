@@ -2,7 +2,7 @@
 
 pub(crate) mod status;
 mod ring;
-mod changes;
+mod topology;
 mod upgrade;
 mod transfers;
 mod repairs;
@@ -14,7 +14,7 @@ use argh::FromArgs;
 use serde_json::json;
 use sloop_admin_api::quorum::DefaultQuorum;
 
-use self::changes::{Clear, Replicas, ShowPlan, Weight, Zone, render_plan, stage};
+use self::topology::{Clear, Replicas, ShowPlan, Weight, Zone, render_plan, stage};
 use super::command::{CliError, CommandOutput, block_on};
 use super::http::AdminClient;
 use super::options::AdminArgs;
@@ -33,15 +33,15 @@ enum Subcommand {
     Status(status::Show),
     Ring(ring::Show),
     Plan(ShowPlan),
-    Leave(changes::Leave),
-    Remove(changes::Remove),
-    Replace(changes::Replace),
+    Leave(topology::Leave),
+    Remove(topology::Remove),
+    Replace(topology::Replace),
     Weight(Weight),
     Zone(Zone),
     Replicas(Replicas),
-    Commit(changes::Commit),
+    Commit(topology::Commit),
     Clear(Clear),
-    Cancel(changes::Cancel),
+    Cancel(topology::Cancel),
     FinalizeUpgrade(upgrade::Finalize),
     Transfers(transfers::Show),
     Repairs(repairs::Show),

@@ -6,10 +6,10 @@ import { unresponsiveFinding, health } from './health.js'
 import cluster from './views/cluster.js'
 import requests from './views/requests.js'
 import keys from './views/keys.js'
-import changes from './views/changes.js'
+import topology from './views/topology.js'
 import experiments from './views/experiments.js'
 
-const VIEWS = { cluster, requests, keys, changes, experiments }
+const VIEWS = { cluster, requests, keys, topology, experiments }
 const HISTORY_MS = 15 * 60 * 1000
 /** The node counts as unresponsive if a response is this much overdue. */
 const GRACE_MS = 2500

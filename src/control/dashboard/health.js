@@ -4,13 +4,13 @@ import { plural, sentences } from './format.js'
 
 const LEVELS = { critical: 'bad', warning: 'warn', info: 'busy' }
 
-/** The findings whose advice can be followed in the Changes view. */
+/** The findings whose advice can be followed in the Topology view. */
 const LINKS = {
-  node_down: node => `#changes/${node}`,
-  node_staged: () => '#changes',
-  replacement_empty: () => '#changes',
-  removal_incomplete: () => '#changes',
-  layout_changing: () => '#changes',
+  node_down: node => `#topology/${node}`,
+  node_staged: () => '#topology',
+  replacement_empty: () => '#topology',
+  removal_incomplete: () => '#topology',
+  layout_changing: () => '#topology',
 }
 
 function present({ name, severity, node, summary, cause, advice }) {

@@ -37,11 +37,11 @@ const FILES: [File; 15] = [
     file!("queries.js", SCRIPT),
     file!("ring.js", SCRIPT),
     file!("health.js", SCRIPT),
-    file!("views/changes.js", SCRIPT),
     file!("views/cluster.js", SCRIPT),
     file!("views/experiments.js", SCRIPT),
     file!("views/keys.js", SCRIPT),
     file!("views/requests.js", SCRIPT),
+    file!("views/topology.js", SCRIPT),
 ];
 
 /// Returns a router that serves the files.

@@ -23,12 +23,12 @@ const OTHER_VIEWS = [
   ['deleted', 'keys/cart:17'],
   ['expired', 'keys/cart:17'],
   ['binary', 'keys/cart:17', LIGHT],
-  ['healthy', 'changes'],
-  ['staged', 'changes', LIGHT],
-  ['staged', 'changes', PHONE],
-  ['rejected', 'changes'],
-  ['down', 'changes', LIGHT],
-  ['joining', 'changes'],
+  ['healthy', 'topology'],
+  ['staged', 'topology', LIGHT],
+  ['staged', 'topology', PHONE],
+  ['rejected', 'topology'],
+  ['down', 'topology', LIGHT],
+  ['joining', 'topology'],
   ['healthy', 'experiments'],
   ['siblings', 'experiments', LIGHT],
   ['siblings', 'experiments', PHONE],
@@ -132,13 +132,13 @@ test('failure queries exclude rejected requests', () => {
   }
 })
 
-test('the changes view shows nodes that are down', async () => {
-  const page = await openPage(browser, `${url}/?state=down#changes/n2`)
+test('the topology view shows nodes that are down', async () => {
+  const page = await openPage(browser, `${url}/?state=down#topology/n2`)
   await page.until("$('.plan tbody tr')")
   assert.deepEqual(await page.tab.locator('.plan tbody th').allTextContents(), ['n1', 'n2 down', 'n3'])
   assert.match(await page.tab.innerText('.outage'), /^n2 is down\./)
   assert.equal(await page.tab.textContent('#who :checked'), 'n2 (down)')
-  await page.tab.goto(`${url}/?state=healthy#changes`)
+  await page.tab.goto(`${url}/?state=healthy#topology`)
   await page.until("$('.plan tbody tr')")
   assert.equal(await page.tab.isVisible('.outage'), false)
   await page.tab.close()

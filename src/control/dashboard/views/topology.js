@@ -68,7 +68,7 @@ function describeOutage(nodes) {
   return `${names(down)} ${verb} down. Restart, remove or replace ${them} before you make other changes.`
 }
 
-export default function changes({ request, refresh }) {
+export default function topology({ request, refresh }) {
   let state = null
   let drawing = null
   let preselected = null
@@ -268,7 +268,7 @@ export default function changes({ request, refresh }) {
     root: h(
       'div',
       { className: 'page' },
-      h('h1', {}, 'Changes'),
+      h('h1', {}, 'Topology'),
       now,
       table,
       h('section', { className: 'panel' }, h('h2', {}, 'Stage a change'), form, error),

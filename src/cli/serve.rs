@@ -170,6 +170,7 @@ async fn run_control_thread(
             tokio::join!(
                 acceptor.serve(binary),
                 metrics.watch_disk(data_dir, node.lsm.space()),
+                metrics.watch_change_log(node.change_log()),
                 metrics.watch_lsm(node.lsm_stats_reader()),
                 metrics.watch_store(context.store_health.clone()),
                 // The cost of these two grows with the cores and the members, so they must not delay gossip.
@@ -547,6 +548,7 @@ fn node_config(config: &Config, identity: NewIdentity, reload: &Reloader) -> Nod
         hedge_percent: config.hedge_percent,
         avoids_slow_nodes: !config.test_options.no_sac,
         tombstone_grace: config.tombstone_grace,
+        change_retention: config.change_retention,
     }
 }
 

@@ -430,6 +430,11 @@ impl Connection {
         {
             return drop(responder.send(Err(error)));
         }
+        if !self.welcome.features.contains(Features::CHANGES)
+            && matches!(request, ClientRequest::Single(Request::Changes(_)))
+        {
+            return drop(responder.send(Err(ServerError::NotFinalized { needed: 4, active: 3 }.into())));
+        }
         let now = self.now();
         if self.pending.is_empty() {
             self.received_at = now;

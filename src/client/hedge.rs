@@ -18,8 +18,8 @@ use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::PeerTracker;
 use sloop_wire::message::{ClientRequest, ClientResponse, Reply, Request};
 use sloop_wire::timeouts::{
-    CLIENT_PROBE_TIMEOUT, DEFAULT_HEDGE_DELAY, MAX_HEDGE_DELAY, PING_INTERVAL, PING_TIMEOUT, STRAGGLER_TIMEOUT,
-    WRITE_HEDGE_DELAY,
+    BYPASS_DELAY, CLIENT_PROBE_TIMEOUT, DEFAULT_HEDGE_DELAY, MAX_HEDGE_DELAY, PING_INTERVAL, PING_TIMEOUT,
+    STRAGGLER_TIMEOUT, WRITE_HEDGE_DELAY,
 };
 use sloop_wire::types::{CoreId, Instant as Micros, NodeId};
 use smallvec::SmallVec;
@@ -248,6 +248,9 @@ impl HedgeState {
                 Some((timeout / 2).min(network_time + 2 * delay))
             }
             ClientRequest::Single(Request::Get(_)) => Some(network_time + 2 * delay),
+            // These take longer than a get, so only an unresponsive node is bypassed.
+            ClientRequest::Single(Request::Changes(_)) => Some(network_time + BYPASS_DELAY),
+            ClientRequest::Batch(_) if !request.is_write() => Some(network_time + BYPASS_DELAY),
             // A second attempt could count an add twice, or bring a removed field back.
             ClientRequest::Single(Request::Patch(_)) => None,
             ClientRequest::Single(request) if request.operation().is_some() => {

@@ -25,6 +25,7 @@ mod patch;
 mod update;
 mod batch;
 mod scan;
+mod changes;
 mod lock;
 #[cfg(test)]
 mod tests;
@@ -43,6 +44,7 @@ pub use sloop_wire::quorum::LOCAL_QUORUM;
 pub use sloop_wire::request::RequestTooLarge;
 pub use sloop_wire::types::{ClusterId, CoreId, Dot, Key, LengthError, OperationId, Value, WallTime};
 
+pub use self::changes::{ChangePage, Changes};
 pub use self::client::{Client, ReplicaState};
 pub use self::config::{ClientConfig, IntoAddrs};
 pub use self::error::{Error, Result};

@@ -440,6 +440,7 @@ fn kind(request: &ClientRequest) -> &'static str {
         ClientRequest::Single(Request::Edit(_) | Request::Group(_)) => "edit",
         ClientRequest::Single(Request::Siblings(_)) => "siblings",
         ClientRequest::Single(Request::ListKeys(_)) => "list",
+        ClientRequest::Single(Request::Changes(_)) => "changes",
         ClientRequest::Batch(_) => "batch",
         ClientRequest::Ping => "ping",
         ClientRequest::Info => "info",

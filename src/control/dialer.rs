@@ -344,6 +344,8 @@ mod tests {
                 members,
                 clock: ClusterClock::default(),
                 cleaned_up: None,
+                cluster: testing::CLUSTER,
+                records: Arc::default(),
             })
         };
         a.node.handle().publish_view(&view("node-a")).unwrap();

@@ -12,6 +12,7 @@ use sloop_admin_api::health::{ClusterHealth, Finding};
 use sloop_lsm::{DiskSpace, LsmStats};
 use sloop_replication::codec::gossip::DropReason;
 use sloop_replication::ring::{ChangeStep, Liveness, Resource, View};
+use sloop_runtime::disk_threads::change_log::ChangeLogHandle;
 use sloop_runtime::disk_threads::maintenance::StoreHealth;
 use sloop_runtime::io::IoBackend;
 use sloop_runtime::metrics::lsm::LsmMetrics;
@@ -37,6 +38,9 @@ pub struct Metrics {
     disk_size: Gauge,
     disk_free: Gauge,
     disk_writable: Gauge,
+    change_log_bytes: Gauge,
+    change_log_age: Gauge,
+    change_log_failures: Counter,
     lsm: LsmMetrics,
     store_corrupt: Gauge,
     store_rebuilds: Counter,
@@ -140,6 +144,10 @@ impl Metrics {
                 "sloop_data_disk_writable_bytes",
                 "Free space on the data disk beyond the reserve. At 0, the node rejects puts.",
             ),
+            change_log_bytes: gauge("sloop_change_log_bytes", "Size of the change log."),
+            change_log_age: gauge("sloop_change_log_age_seconds", "How far back the change log has all changes."),
+            change_log_failures: node
+                .counter("sloop_change_log_failures_total", "Times that the change log was discarded after an error."),
             lsm: LsmMetrics::register(&node),
             store_corrupt: gauge(
                 "sloop_store_corrupt",
@@ -339,6 +347,19 @@ impl Metrics {
         self.uptime_seconds.set(uptime_ms as f64 / 1_000.0);
         with_local_recorder(&*self.recorder, || self.process.collect());
         self.recorder.render()
+    }
+
+    /// Keeps the metrics of the change log up to date. Never returns.
+    #[expect(clippy::cast_precision_loss, reason = "gauges; exact up to 8 PiB")]
+    pub async fn watch_change_log(&self, log: Option<ChangeLogHandle>) {
+        let mut period = interval(DISK_POLL_INTERVAL);
+        loop {
+            period.tick().await;
+            let stats = log.as_ref().map(ChangeLogHandle::stats).unwrap_or_default();
+            self.change_log_bytes.set(stats.bytes as f64);
+            self.change_log_age.set(stats.age);
+            self.change_log_failures.absolute(stats.failures);
+        }
     }
 
     /// Keeps the data disk's metrics up to date. Never returns. `statvfs` runs on a blocking thread, so `/metrics`

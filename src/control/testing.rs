@@ -21,6 +21,7 @@ use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_runtime::worker::mailbox::{ControlMessage, ControlRequest, MAILBOX_CAPACITY};
 use sloop_testkit::InMemoryShard;
 use sloop_tls::TlsConfig;
+use sloop_wire::message::{Outcome, Request};
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, NodeId, Now, WallTime};
 use tokio::sync::watch;
@@ -111,6 +112,20 @@ pub(super) fn identity(name: &str, secret: &[u8]) -> LocalIdentity {
 /// Returns a snapshot channel whose view never changes.
 pub(super) fn fixed_snapshot(view: Arc<View>) -> watch::Receiver<ClusterSnapshot> {
     watch::channel(ClusterSnapshot { view: Some(view), ..ClusterSnapshot::default() }).1
+}
+
+/// Returns workers that respond to client requests with `handler`.
+pub(super) fn scripted_workers(handler: impl Fn(Request) -> Outcome + Send + 'static) -> WorkerHandle {
+    let (sender, mailbox) = flume::bounded(MAILBOX_CAPACITY);
+    tokio::spawn(async move {
+        while let Ok(message) = mailbox.recv_async().await {
+            if let ControlMessage::Request(ControlRequest::Request { request, reply, .. }) = message {
+                let _ = reply.send(handler(request));
+            }
+        }
+    });
+    let mailboxes = (0..CORES.count).map(|_| sender.clone().into()).collect();
+    WorkerHandle::new(Clock::start(), Ring::new(PARTITIONS), CORES, mailboxes)
 }
 
 fn spawn_worker(core: u16, connections: flume::Sender<Accepted>) -> flume::Sender<ControlMessage> {

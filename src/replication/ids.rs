@@ -23,7 +23,7 @@ impl fmt::Display for LogId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// The id of a range scan in flight.
+/// The id of a range scan or a read of the change log in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ScanId(pub u64);
 
@@ -69,7 +69,8 @@ impl ClusterVersion {
     /// mark on a request that is forwarded a second time.
     pub const THIRD: ClusterVersion = ClusterVersion(3);
 
-    /// Adds the expiry of a key's fields, removed counters, and their queue for garbage collection.
+    /// Adds the expiry of a key's fields, removed counters, their queue for garbage collection, and reads of change
+    /// logs.
     pub const FOURTH: ClusterVersion = ClusterVersion(4);
 
     /// The version of the previous release, below which this build runs in no cluster. It still reads older data.

@@ -18,6 +18,7 @@ pub mod causality;
 pub mod ring;
 pub mod quorum;
 pub mod merkle;
+pub mod changes;
 
 // What a shard exchanges with its peers and with the runtime.
 pub mod peer;

@@ -5,12 +5,13 @@ use sloop_wire::timeouts::PEER_REQUEST_TIMEOUT;
 use sloop_wire::types::Key;
 
 use super::causality::{Version, VersionSet};
+use super::changes::LogQuery;
 use super::io::store::LocalStore;
 use super::io::{Cached, LoadMode, LoadResult, ScanPage, ScanResult};
 use super::limits::MAX_LONG_WAITING_MERGES;
 use super::peer::{BeforeWrite, Confirm, Fetch, List, Merge, Page, PeerResponse, Rejection};
 use super::state::ShardState;
-use super::state::continuations::{KeyTask, LoadPurpose, ReplyTo, Requester, ScanPurpose};
+use super::state::continuations::{KeyTask, LoadPurpose, LogReader, ReplyTo, Requester, ScanPurpose};
 use super::state::key_queues::KeyVersions;
 use super::state::pending_responses::{PendingResponse, ReplicaRequest};
 
@@ -44,6 +45,17 @@ pub(super) fn on_fetch_loaded(state: &mut ShardState, requester: Requester, resu
         return load_for_fetch(state, reply_to, *fetch, LoadMode::Complete);
     }
     state.respond(requester, response);
+}
+
+/// Starts to read the change log for a peer. A node that does not know its cluster yet does not know its generation.
+pub(super) fn on_changes(state: &mut ShardState, reply_to: ReplyTo, query: LogQuery) {
+    if state.view.epoch == 0 {
+        state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
+    } else if state.read_change_log(LogReader::Peer(reply_to.requester), query) {
+        state.pending_responses.insert(reply_to, PendingResponse::ChangeLog);
+    } else {
+        state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Overloaded));
+    }
 }
 
 /// Starts scanning a page for a peer's listing.

@@ -94,6 +94,7 @@ impl TestWorker {
         let mut engine = Engine::new(memory.engine_config(ring(), LogId { start: 1, core: id }), vec![], trees);
         engine.set_filters(move |key| *key != stored_key);
         let parts = WorkerParts {
+            change_log: None,
             id,
             clock,
             driver: ShardDriver::new(shard, engine, limits::LATENCY_OBJECTIVE),
@@ -230,6 +231,8 @@ pub(super) fn view(others: &[(&str, SocketAddr, ShardMap)]) -> Arc<View> {
         members,
         clock: ClusterClock::default(),
         cleaned_up: None,
+        cluster: ClusterId(0),
+        records: Arc::default(),
     })
 }
 

@@ -16,6 +16,7 @@ mod gc_queue;
 pub mod memtable;
 pub mod read;
 pub mod scan;
+pub mod changes;
 pub mod engine;
 pub mod driver;
 pub mod recovery;

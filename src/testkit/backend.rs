@@ -70,7 +70,7 @@ impl Backend {
             let view = View::standalone(NAME, ShardMap { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
             // A patch removes what has expired only if the cluster time is known.
             let clock = ClusterClock { offset_ms: Some(started_wall_ms), ..view.clock };
-            let view = View { version: ClusterVersion::LATEST, clock, ..view };
+            let view = View { cluster, version: ClusterVersion::LATEST, clock, ..view };
             ShardConfig::new(ContextKey::new(cluster.0), CoreId(0), actor, view)
         };
         Ok(Arc::new(Mutex::new(Backend {
@@ -102,6 +102,8 @@ impl Backend {
                     members,
                     clock: ClusterClock::default(),
                     cleaned_up: None,
+                    cluster: self.cluster,
+                    records: Arc::default(),
                 }
                 .ring_map(known, with_regions)
             }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use sloop_replication::causality::VersionSet;
 use sloop_replication::causality::deletion::QueuePage;
+use sloop_replication::changes::{LogBlock, LogPage, LogPosition, LogQuery};
 use sloop_replication::ids::RequestId;
 use sloop_replication::io::arrival::Arrival;
 use sloop_replication::io::scan::Scanner;
@@ -15,7 +16,7 @@ use sloop_replication::io::{Effect, Input};
 use sloop_replication::shard::{Shard, ShardConfig};
 use sloop_wire::message::{Outcome, Request};
 use sloop_wire::ring::Ring;
-use sloop_wire::types::{Instant, Key, Now};
+use sloop_wire::types::{Instant, Key, Now, WallTime};
 use tokio::sync::oneshot;
 
 /// A shard of a standalone node that stores its data in a map. The server's own tests use it too.
@@ -23,6 +24,8 @@ use tokio::sync::oneshot;
 pub struct InMemoryShard {
     pub shard: Shard,
     data: BTreeMap<Key, Arc<VersionSet>>,
+    /// The change log. The offset of a position counts its keys.
+    changes: Vec<Key>,
     requests: u64,
     responders: BTreeMap<RequestId, oneshot::Sender<Outcome>>,
 }
@@ -32,7 +35,7 @@ impl InMemoryShard {
         // A node that does not know its cluster yet, in epoch 0, serves no linearizable keys.
         Arc::make_mut(&mut config.view).epoch = 1;
         let shard = Shard::new(Instant(0), config);
-        InMemoryShard { shard, data: BTreeMap::new(), requests: 0, responders: BTreeMap::new() }
+        InMemoryShard { shard, data: BTreeMap::new(), changes: Vec::new(), requests: 0, responders: BTreeMap::new() }
     }
 
     /// Executes a request that does not wait for another.
@@ -56,6 +59,16 @@ impl InMemoryShard {
         self.handle(now, Input::Tick);
         self.handle(now, Input::Request { id, tenant: Tenant::SOLE, request, arrival });
         reply
+    }
+
+    fn read_changes(&self, query: &LogQuery) -> LogPage {
+        let end = LogPosition { offset: self.changes.len() as u64, ..LogPosition::default() };
+        let start = query.from.unwrap_or(end);
+        let Some(keys) = self.changes.get(start.offset as usize..) else {
+            return LogPage { is_lost: true, start: end, ..LogPage::default() };
+        };
+        let keys = keys.iter().filter(|key| key.as_bytes().starts_with(&query.prefix)).cloned().collect();
+        LogPage { start, blocks: vec![LogBlock { time: WallTime(0), end, keys }], ..LogPage::default() }
     }
 
     /// Passes an input to the shard and executes the resulting effects. Appends complete immediately.
@@ -85,6 +98,7 @@ impl InMemoryShard {
                     Effect::Append(append) => {
                         inputs.push_back(Input::Synced { through: append.lsn });
                         if let Some(versions) = append.versions().map(Arc::clone) {
+                            self.changes.push(append.key.clone());
                             self.data.insert(append.key, versions);
                         }
                     }
@@ -92,6 +106,9 @@ impl InMemoryShard {
                     Effect::ReadQueue(range) => {
                         let page = Ok(QueuePage::default());
                         inputs.push_back(Input::QueueRead { partition: range.partition, page });
+                    }
+                    Effect::ReadChangeLog { id, query } => {
+                        inputs.push_back(Input::ChangeLogRead { id, page: Some(Box::new(self.read_changes(&query))) });
                     }
                     Effect::SaveClock { .. } | Effect::Event(_) => {}
                     Effect::Scan { id, scan } => {

@@ -45,6 +45,8 @@ pub fn put_error(out: &mut BytesMut, error: &ServerError) {
         ServerError::Malformed { reason: text }
         | ServerError::Forbidden { reason: text }
         | ServerError::WrongKeyKind { reason: text }
+        | ServerError::InvalidCursor { reason: text }
+        | ServerError::ChangesDisabled { reason: text }
         | ServerError::Unreadable { reason: text }
         | ServerError::Other { text, .. } => put_text(out, text, MAX_TEXT_BYTES),
         ServerError::DiskFull => put_text(out, DISK_FULL_TEXT, MAX_TEXT_BYTES),
@@ -92,6 +94,9 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
         ServerError::Unauthorized => (40, 0, 0),
         ServerError::UnsupportedVersion { min, max } => (41, min.into(), max.into()),
         ServerError::Forbidden { .. } => (42, 0, 0),
+        ServerError::InvalidCursor { .. } => (50, 0, 0),
+        ServerError::CursorExpired => (51, 0, 0),
+        ServerError::ChangesDisabled { .. } => (52, 0, 0),
         ServerError::Overloaded { retry_after_ms, .. } => (100, retry_after_ms.into(), 0),
         ServerError::DiskFull => (101, 0, 0),
         ServerError::ShuttingDown => (102, 0, 0),
@@ -155,6 +160,9 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         40 => ServerError::Unauthorized,
         41 => ServerError::UnsupportedVersion { min: checked_narrow(first)?, max: checked_narrow(second)? },
         42 => ServerError::Forbidden { reason: text },
+        50 => ServerError::InvalidCursor { reason: text },
+        51 => ServerError::CursorExpired,
+        52 => ServerError::ChangesDisabled { reason: text },
         100 => ServerError::Overloaded { retry_after_ms: checked_narrow(first)?, cause: Refusal::from_message(&text) },
         101 => ServerError::DiskFull,
         102 => ServerError::ShuttingDown,

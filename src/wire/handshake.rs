@@ -76,8 +76,11 @@ impl Features {
     /// The expiry of a key's fields in the replies to reads, and the flags of a patch that concern it.
     pub const KEY_TTL: Features = Features(8);
 
+    /// Requests for changes.
+    pub const CHANGES: Features = Features(16);
     /// All features of a client's connection.
-    pub const CLIENT: Features = Features(Features::PROGRESS.0 | Features::FIELDS.0 | Features::KEY_TTL.0);
+    pub const CLIENT: Features =
+        Features(Features::PROGRESS.0 | Features::FIELDS.0 | Features::KEY_TTL.0 | Features::CHANGES.0);
 
     /// Returns the features that both sides have.
     #[must_use]

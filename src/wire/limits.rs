@@ -58,6 +58,9 @@ pub const MAX_GROUP_REQUESTS: usize = 100_000;
 /// Maximum number of keys on one page of a listing.
 pub const MAX_PAGE_KEYS: usize = 1_000;
 
+/// Maximum length of a cursor of the change feed in bytes. It has room for the positions of [`MAX_NODES`] nodes.
+pub const MAX_CURSOR_BYTES: usize = 60_000;
+
 /// Minimum number of partitions of a new cluster.
 pub const MIN_PARTITIONS: u16 = 16;
 

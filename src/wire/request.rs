@@ -17,6 +17,7 @@
 //!                 between nodes only
 //! 0x0e  patch     key, options, if 32: age_ms u32, flags u8 (1 restore, 2 clear the TTL, 4 TTL per field),
 //!                 operation, count u32, repeated: field
+//! 0x0f  changes   prefix length u16, prefix, cursor length u16, cursor, options
 //!
 //! key       = length u16, bytes
 //! options   = quorum u8, flags u8 (1 strict, 2 retry, 4 staleness, 8 time to live, 16 expiry, 32 see above,
@@ -45,11 +46,12 @@ use super::codec::{
 };
 use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_REQUEST_FRAME_BYTES, put_frame};
 use crate::limits::{
-    MAX_BATCH_KEYS, MAX_FIELD_NAME_BYTES, MAX_FIELDS, MAX_GROUP_REQUESTS, MAX_KEY_BYTES, MAX_PAGE_KEYS,
+    MAX_BATCH_KEYS, MAX_CURSOR_BYTES, MAX_FIELD_NAME_BYTES, MAX_FIELDS, MAX_GROUP_REQUESTS, MAX_KEY_BYTES,
+    MAX_PAGE_KEYS,
 };
 use crate::message::{
-    Change, ClientRequest, Delete, Edit, Expiry, FieldChange, Get, Group, ListKeys, Patch, PatchTtl, Program,
-    ProgramEffect, Put, Request, RequestOptions, SendTime, SetCondition, TouchCondition, Watch, WriteMode,
+    Change, ClientRequest, Delete, Edit, Expiry, FieldChange, Get, Group, ListChanges, ListKeys, Patch, PatchTtl,
+    Program, ProgramEffect, Put, Request, RequestOptions, SendTime, SetCondition, TouchCondition, Watch, WriteMode,
 };
 use crate::ring::Partition;
 use crate::ring_map::{get_layout_id, put_layout_id};
@@ -68,6 +70,7 @@ const RING_WITH_REGIONS: u8 = 0x0a;
 const EDIT: u8 = 0x0b;
 const GROUP: u8 = 0x0d;
 const PATCH: u8 = 0x0e;
+const CHANGES: u8 = 0x0f;
 
 const STRICT: u8 = 1;
 const RETRY: u8 = 2;
@@ -199,6 +202,7 @@ pub fn request_bytes(request: &Request) -> usize {
             key + options + watch + operation + 4 + group.requests.iter().map(request_bytes).sum::<usize>()
         }
         Request::Siblings(_) => key,
+        Request::Changes(changes) => 2 + changes.prefix.len() + 2 + changes.cursor.len() + options,
         Request::ListKeys(keys) => {
             let after = keys.after.as_ref().map_or(0, |after| after.as_bytes().len());
             2 + 2 + keys.prefix.len() + 2 + after + 2 + options
@@ -266,6 +270,12 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             out.put_u8(KEYS);
             put_range(out, keys.partition, &keys.prefix, keys.after.as_ref(), keys.limit);
             put_options(out, keys.options, 0);
+        }
+        Request::Changes(changes) => {
+            out.put_u8(CHANGES);
+            put_bytes16(out, &changes.prefix);
+            put_bytes16(out, changes.cursor.as_bytes());
+            put_options(out, changes.options, 0);
         }
     }
 }
@@ -360,6 +370,11 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
             let (partition, prefix, after, limit) = get_range(from)?;
             Request::ListKeys(ListKeys { partition, prefix, after, limit, options: get_options(from, 0)?.0 })
         }
+        CHANGES => Request::Changes(ListChanges {
+            prefix: Bytes::copy_from_slice(from.bytes16("prefix", MAX_KEY_BYTES)?),
+            cursor: from.text("cursor", MAX_CURSOR_BYTES)?,
+            options: get_options(from, 0)?.0,
+        }),
         _ => return Err(unknown_tag("request kind", kind)),
     })
 }

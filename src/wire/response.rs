@@ -19,6 +19,7 @@
 //!                 if 4: value, revision u64
 //! 0x8c  progress  not a response: see `transfer`
 //! 0x8d  group     count u32, repeated: kind u8 (0x81, 0x82, 0x8b or 0xff), body; between nodes only
+//! 0x8f  changes   flags u8 (1 more), quorum u8, unresponsive u16, cursor length u16, cursor, count u32, keys
 //! 0xff  error     see `error`
 //!
 //! quorum  = n u8, required u8, replicas u8, fallbacks u8, flags u8 (1 hedged, 2 degraded, 4 behind context,
@@ -42,10 +43,12 @@ use super::codec::{
 use super::error::{MAX_ERROR_BYTES, get_error, put_error};
 use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, frame_len, put_frame};
 use crate::codec::{DOT_BYTES, field_bytes, get_dot, get_field, put_dot, put_field};
-use crate::limits::{MAX_BATCH_KEYS, MAX_CONTEXT_BYTES, MAX_GROUP_REQUESTS, MAX_NODE_NAME_BYTES, MAX_PAGE_KEYS};
+use crate::limits::{
+    MAX_BATCH_KEYS, MAX_CONTEXT_BYTES, MAX_CURSOR_BYTES, MAX_GROUP_REQUESTS, MAX_NODE_NAME_BYTES, MAX_PAGE_KEYS,
+};
 use crate::message::{
-    ClientResponse, EditResult, NodeInfo, Outcome, Page, QuorumReport, ReadResult, Reply, ServerError, Sibling,
-    VersionInfo, VersionList, WriteResult,
+    ChangedKeys, ClientResponse, EditResult, NodeInfo, Outcome, Page, QuorumReport, ReadResult, Reply, ServerError,
+    Sibling, VersionInfo, VersionList, WriteResult,
 };
 use crate::ring_map::{get_ring_map, put_ring_map};
 use crate::types::{ClusterId, CoreId, Dot, DotList, WallTime};
@@ -60,6 +63,7 @@ const INFO: u8 = 0x88;
 const RING: u8 = 0x89;
 const EDIT: u8 = 0x8b;
 const GROUP: u8 = 0x8d;
+const CHANGES: u8 = 0x8f;
 /// The frame kind of an error response.
 pub const ERROR_KIND: u8 = 0xff;
 
@@ -158,6 +162,9 @@ pub fn outcome_bytes(outcome: &Outcome) -> usize {
             let keys = page.next.iter().chain(&page.keys).map(|key| 2 + key.as_bytes().len());
             QUORUM_BYTES + 2 + 4 + keys.sum::<usize>()
         }
+        Ok(Reply::Changes(changed)) => {
+            4 + 2 + changed.cursor.len() + 4 + changed.keys.iter().map(|key| 2 + key.as_bytes().len()).sum::<usize>()
+        }
         Err(ServerError::PreconditionFailed { context, .. }) => MAX_ERROR_BYTES + context.len(),
         Err(_) => MAX_ERROR_BYTES,
     }
@@ -182,6 +189,7 @@ pub fn put_outcome(out: &mut BytesMut, outcome: &Outcome) {
         }
         Ok(Reply::Siblings(list)) => put_versions(out, list),
         Ok(Reply::Keys(page)) => put_page(out, page),
+        Ok(Reply::Changes(changed)) => put_changed_keys(out, changed),
         Err(error) => {
             out.put_u8(ERROR_KIND);
             put_error(out, error);
@@ -215,6 +223,7 @@ pub fn get_outcome(from: &mut Reader, kind: u8) -> Result<Outcome> {
         GROUP => Ok(Reply::Group(from.list("group", MAX_GROUP_REQUESTS, 1, get_grouped)?)),
         VERSIONS => Ok(Reply::Siblings(get_versions(from)?)),
         PAGE => Ok(Reply::Keys(get_page(from)?)),
+        CHANGES => Ok(Reply::Changes(get_changed_keys(from)?)),
         ERROR_KIND => Err(get_error(from)?),
         tag => return Err(unknown_tag("response kind", tag)),
     })
@@ -375,6 +384,23 @@ fn get_versions(from: &mut Reader) -> Result<VersionList> {
         Ok(VersionInfo { dot, node, written_at, expires_at, operation, field, value })
     })?;
     Ok(VersionList { versions, context })
+}
+
+fn put_changed_keys(out: &mut BytesMut, changed: &ChangedKeys) {
+    out.put_slice(&[CHANGES, changed.has_more.into(), changed.quorum]);
+    out.put_u16_le(changed.unresponsive);
+    put_text(out, &changed.cursor, MAX_CURSOR_BYTES);
+    put_list(out, changed.keys.iter(), put_key);
+}
+
+fn get_changed_keys(from: &mut Reader) -> Result<ChangedKeys> {
+    Ok(ChangedKeys {
+        has_more: from.flag("change flags")?,
+        quorum: from.u8("quorum")?,
+        unresponsive: from.u16("unresponsive members")?,
+        cursor: from.text("cursor", MAX_CURSOR_BYTES)?,
+        keys: from.list("keys", UNLIMITED, 3, Reader::key)?,
+    })
 }
 
 fn put_page(out: &mut BytesMut, page: &Page) {

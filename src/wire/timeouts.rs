@@ -95,6 +95,16 @@ pub const MAX_BALLOT_DELAY: Duration = DEFAULT_HEDGE_DELAY.saturating_mul(2);
 /// disagree about a link.
 pub const YIELD_TIME: Duration = LINK_TIMEOUT;
 
+// The change feed.
+
+/// Interval at which a consumer that has caught up asks for changes. The reports of a write's replicas that arrive
+/// within one interval cost a single get.
+pub const CHANGE_POLL_INTERVAL: Duration = DEFAULT_HEDGE_DELAY.saturating_mul(2);
+
+/// How long a request for changes waits for a member, once half of them have responded. It is below
+/// [`BYPASS_DELAY`], after which the client asks another node.
+pub const CHANGE_READ_TIMEOUT: Duration = PING_TIMEOUT;
+
 // Gossip.
 
 /// The timeout of a direct SWIM probe, after which other members are asked to probe indirectly.

@@ -47,6 +47,8 @@ pub(crate) struct Config {
     pub(crate) anti_entropy_interval: Duration,
     pub(crate) hedge_percent: u8,
     pub(crate) tombstone_grace: Duration,
+    /// `None` if the node keeps no change log.
+    pub(crate) change_retention: Option<Duration>,
     pub(crate) cores: u16,
     /// The limit that decided `cores`, unless that was set explicitly.
     pub(crate) cores_limit: Option<Limit>,

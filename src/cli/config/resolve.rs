@@ -24,8 +24,8 @@ use super::layers::Layers;
 use super::sizing::{Requested, Size, size_node};
 use super::snapshot::FileSnapshot;
 use super::values::{
-    LogFormat, addresses, boolean, byte_size, duration, duration_or_never, duration_or_zero, host_and_port, integer,
-    io_backend, listen_address, log_format, log_level, name, partitions, rate, zone,
+    LogFormat, addresses, boolean, byte_size, duration, duration_or_never, duration_or_off, duration_or_zero,
+    host_and_port, integer, io_backend, listen_address, log_format, log_level, name, partitions, rate, zone,
 };
 use crate::command::CliError;
 use crate::options::parse_path;
@@ -92,6 +92,7 @@ impl Config {
                 .parse("hedge_percent", |text| integer(text, 0..=100))?
                 .unwrap_or(DEFAULT_HEDGE_PERCENT),
             tombstone_grace: layers.parse("tombstone_grace", duration)?.unwrap_or(TOMBSTONE_GRACE),
+            change_retention: layers.parse("change_retention", duration_or_off)?.flatten(),
             cores,
             cores_limit: limit,
             // If other processes share the CPUs, the scheduler must be free to move the workers.

@@ -7,7 +7,7 @@ use sloop_wire::quorum::{LOCAL_QUORUM, format_quorum};
 
 use self::Value::{Flag, Number, Quorum, Secret, Text};
 use super::effective::{Config, Origin};
-use super::values::{LogFormat, NEVER, format_bytes};
+use super::values::{LogFormat, NEVER, OFF, format_bytes};
 
 /// A setting. Its name is the same in the file (`data_dir`), the environment (`SLOOP_DATA_DIR`) and among the options
 /// of `sloop serve` (`--data-dir`).
@@ -33,7 +33,7 @@ pub(crate) enum Value {
 }
 
 /// All settings, in the order of the documentation.
-pub(crate) const SETTINGS: [Setting; 46] = [
+pub(crate) const SETTINGS: [Setting; 47] = [
     setting("name", Text(|config| Some(config.name.clone())))
         .help("name of the node in the cluster (default: the host name)"),
     setting("data_dir", Text(|config| text(config.data_dir.display()))).help("data directory (default: ./sloop-data)"),
@@ -74,6 +74,8 @@ pub(crate) const SETTINGS: [Setting; 46] = [
         .help("target request latency; background work is throttled as latency approaches it (default: 20ms)"),
     setting("slow_request_threshold", Text(|config| config.slow_request_threshold.map_or(text(NEVER), duration)))
         .help("log requests that take at least this long, or `never` (default: 500ms)"),
+    setting("change_retention", Text(|config| config.change_retention.map_or(text(OFF), duration)))
+        .help("how long consumers of the change feed can catch up, such as 48h, or `off` (default: off)"),
     setting("scrub_interval", Text(|config| config.scrub_interval.map_or(text(NEVER), duration)))
         .help("how often to check the entire store for corruption, or `never` (default: 7days)"),
     setting("anti_entropy_interval", Text(|config| duration(config.anti_entropy_interval)))

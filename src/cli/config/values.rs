@@ -91,6 +91,7 @@ pub(super) fn byte_size(text: &str) -> Result<u64, String> {
 
 /// The value that disables a periodic task when given as its interval.
 pub(super) const NEVER: &str = "never";
+pub(super) const OFF: &str = "off";
 
 pub(crate) fn rate(text: &str) -> Result<u64, String> {
     let rate = byte_size(text)?;
@@ -114,6 +115,10 @@ pub(super) fn duration_or_zero(text: &str) -> Result<Duration, String> {
 
 pub(super) fn duration_or_never(text: &str) -> Result<Option<Duration>, String> {
     if text == NEVER { Ok(None) } else { duration(text).map(Some) }
+}
+
+pub(super) fn duration_or_off(text: &str) -> Result<Option<Duration>, String> {
+    if text == OFF { Ok(None) } else { duration(text).map(Some) }
 }
 
 pub(super) fn io_backend(text: &str) -> Result<Option<IoBackend>, String> {

@@ -102,6 +102,7 @@ impl Plan {
             ("log_level", dev.log_level),
             ("auto_join", "true".to_owned()),
             ("experiments", "true".to_owned()),
+            ("change_retention", "24h".to_owned()),
         ];
         settings.extend(dev.partitions.map(|count| ("partitions", count)));
         let flags = settings.iter().flat_map(|(name, value)| Setting::named(name).expect("a setting").to_args(value));

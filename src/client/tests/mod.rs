@@ -1,6 +1,7 @@
 //! Tests of the client against in-memory nodes with fault injection.
 
 mod batches;
+mod changes;
 mod connections;
 mod edits;
 mod fields;

@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
 use sloop_replication::membership::CommandError;
-use sloop_wire::message::{ServerError, describe_failed_write};
+use sloop_wire::message::{Refusal, ServerError, describe_failed_write};
 
 use super::conditional::revision_tag;
 use super::{BASE64, CONTEXT, Phase, context_header};
@@ -62,7 +62,7 @@ impl ApiError {
         ApiError::Failed(ServerError::Malformed { reason: reason.into() })
     }
 
-    fn status(&self) -> StatusCode {
+    pub(super) fn status(&self) -> StatusCode {
         match self {
             ApiError::NotFound | ApiError::NoSuchNode { .. } | ApiError::CommandRejected(CommandError::NoSuchNode) => {
                 StatusCode::NOT_FOUND
@@ -94,6 +94,27 @@ impl ApiError {
             ApiError::Failed(error) | ApiError::WriteFailed { error, .. } => Some(error),
             _ => None,
         }
+    }
+
+    /// Returns the limit that refused the request, if the node is overloaded.
+    pub(super) fn refusal(&self) -> Option<Refusal> {
+        match self.server_error()? {
+            ServerError::Overloaded { cause, .. } => *cause,
+            _ => None,
+        }
+    }
+
+    /// Returns the JSON body of the response.
+    pub(super) fn body(&self) -> Json {
+        let mut body = self.details();
+        body["error"] = self.to_string().into();
+        if let ApiError::WriteFailed { error, .. } = self {
+            body["mayHaveWritten"] = error.may_have_written().into();
+        }
+        if let Some(revision) = self.server_error().and_then(ServerError::revision) {
+            body["revision"] = revision.into();
+        }
+        body
     }
 
     fn details(&self) -> Json {
@@ -143,6 +164,7 @@ fn status(error: &ServerError) -> StatusCode {
         | ServerError::OperationAhead { .. }
         | ServerError::AlreadyExpired { .. }
         | ServerError::Context(_)
+        | ServerError::InvalidCursor { .. }
         | ServerError::QuorumImpossible { .. }
         | ServerError::UnsupportedVersion { .. } => StatusCode::BAD_REQUEST,
         ServerError::Unauthorized => StatusCode::UNAUTHORIZED,
@@ -151,8 +173,10 @@ fn status(error: &ServerError) -> StatusCode {
         | ServerError::OperationReused
         | ServerError::OperationTooOld { .. }
         | ServerError::NotFinalized { .. }
+        | ServerError::ChangesDisabled { .. }
         | ServerError::LeaseFromFuture { .. }
         | ServerError::EditRejected(_) => StatusCode::CONFLICT,
+        ServerError::CursorExpired => StatusCode::GONE,
         ServerError::PreconditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
         ServerError::Unreadable { .. }
         | ServerError::ReplyTooLarge { .. }
@@ -174,20 +198,12 @@ fn status(error: &ServerError) -> StatusCode {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let mut body = self.details();
-        body["error"] = self.to_string().into();
-        if let ApiError::WriteFailed { error, .. } = &self {
-            body["mayHaveWritten"] = error.may_have_written().into();
+        let mut response = (self.status(), axum::Json(self.body())).into_response();
+        response.headers_mut().extend(self.header());
+        if let Some(refusal) = self.refusal() {
+            response.extensions_mut().insert(refusal);
         }
         let revision = self.server_error().and_then(ServerError::revision);
-        if let Some(revision) = revision {
-            body["revision"] = revision.into();
-        }
-        let mut response = (self.status(), axum::Json(body)).into_response();
-        response.headers_mut().extend(self.header());
-        if let Some(ServerError::Overloaded { cause: Some(cause), .. }) = self.server_error() {
-            response.extensions_mut().insert(*cause);
-        }
         response.headers_mut().extend(revision.and_then(revision_tag).map(|tag| (ETAG, tag)));
         response
     }

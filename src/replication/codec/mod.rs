@@ -9,5 +9,6 @@ pub mod gossip;
 pub mod members;
 pub mod peer;
 mod sets;
+mod changes;
 #[cfg(test)]
 mod tests;

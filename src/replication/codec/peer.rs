@@ -26,6 +26,7 @@
 //! 0x35  read      key
 //! 0x36  withdraw  key, writer u64, number u64
 //! 0x37  hints     partition u16, node u64
+//! 0x38  changes   partition u16, prefix, flags u8 (1 from), [position], max_bytes u32
 //!
 //! kind  response  body
 //! 0xa0  stored
@@ -46,12 +47,14 @@
 //! 0xaf  outbid    ballot
 //! 0xc0  backlog   hints u64
 //! 0xc1  promise   upper bound on the time u64, flags u8 (1 present), [versions]
+//! 0xc2  changes   generation u32, flags u8 (1 has a log), [flags u8 (1 lost, 2 more), position, count u32,
+//!                 blocks (time u64, position, count u32, keys)]
 //! 0xff  error     the request was not understood, and had no effect
 //!
 //! kind  both      body
 //! 0x2a  probe     flags u8 (1 bulk lane), send time u32, optional padding. It is echoed; id 0 reports progress
 //! ```
-//! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf, 0xc0 and 0xc1. `sets` defines bitmaps and sets of
+//! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf and 0xc0 to 0xc2. `sets` defines bitmaps and sets of
 //! partitions, [`versions`](crate::causality::encoding) defines versions and replacements,
 //! [`entries`](crate::causality::entries) defines entries, and the other fields are those of the client protocol. Both
 //! sides are authenticated cluster members, so a frame in either direction may be as large as the largest client
@@ -71,6 +74,7 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::ring_map::{get_layout_id, put_layout_id};
 use sloop_wire::types::{NodeId, WallTime};
 
+use super::changes::{get_log_page, get_log_query, put_log_page, put_log_query};
 use super::sets::{get_bitmap, get_partitions, put_bitmap, put_partitions};
 use crate::causality::encoding::{
     get_acceptor, get_ballot, get_history, get_replacements, get_versions, put_acceptor, put_ballot, put_history,
@@ -106,6 +110,7 @@ const CONFIRM: u8 = 0x34;
 const QUORUM_READ: u8 = 0x35;
 const WITHDRAW: u8 = 0x36;
 const COUNT_HINTS: u8 = 0x37;
+const CHANGES: u8 = 0x38;
 
 const STORED: u8 = 0xa0;
 const DIGEST_MATCH: u8 = 0xa1;
@@ -125,6 +130,7 @@ const PER_REPLICA: u8 = 0xae;
 const OUTBID: u8 = 0xaf;
 const BACKLOG: u8 = 0xc0;
 const PROMISE: u8 = 0xc1;
+const LOG_PAGE: u8 = 0xc2;
 
 const READS_USE_LAYOUT: u8 = 1;
 const IS_RESTRICTED: u8 = 2;
@@ -246,6 +252,7 @@ fn request_kind(request: &PeerRequest) -> u8 {
         PeerRequest::QuorumRead(_) => QUORUM_READ,
         PeerRequest::Withdraw { .. } => WITHDRAW,
         PeerRequest::CountHints { .. } => COUNT_HINTS,
+        PeerRequest::Changes(..) => CHANGES,
         PeerRequest::List(_) => LIST,
         PeerRequest::Gc(_) => GC_REQUEST,
     }
@@ -295,6 +302,10 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
             out.put_u64_le(target.0);
         }
         PeerRequest::Ping(partition) => out.put_u16_le(partition.0),
+        PeerRequest::Changes(partition, query) => {
+            out.put_u16_le(partition.0);
+            put_log_query(out, query);
+        }
     }
 }
 
@@ -346,6 +357,7 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
         },
         COUNT_HINTS => PeerRequest::CountHints { partition: body.partition()?, target: NodeId(body.u64("node")?) },
         PING => PeerRequest::Ping(body.partition()?),
+        CHANGES => PeerRequest::Changes(body.partition()?, Box::new(get_log_query(body)?)),
         RECOVER => PeerRequest::Recover(get_recover(body)?),
         GC_REQUEST => PeerRequest::Gc(Box::new(get_gc_request(body)?)),
         LIST => {
@@ -492,6 +504,11 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
         PeerResponse::Stored => out.put_u8(STORED),
         PeerResponse::Wanted(is_wanted) => out.put_slice(&[WANTED, u8::from(*is_wanted)]),
         PeerResponse::Ack => out.put_u8(ACK),
+        PeerResponse::Changes { generation, page } => {
+            out.put_u8(LOG_PAGE);
+            out.put_u32_le(*generation);
+            put_option(out, page.as_deref(), put_log_page);
+        }
         PeerResponse::Backlog(hints) => {
             out.put_u8(BACKLOG);
             out.put_u64_le(*hints);
@@ -568,6 +585,10 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
     let response = match kind {
         WANTED => Ok(PeerResponse::Wanted(body.flag("flags")?)),
         ACK => Ok(PeerResponse::Ack),
+        LOG_PAGE => Ok(PeerResponse::Changes {
+            generation: body.u32("generation")?,
+            page: body.option("flags", get_log_page)?.map(Box::new),
+        }),
         BACKLOG => Ok(PeerResponse::Backlog(body.u64("hints")?)),
         PROMISE => Ok(PeerResponse::Promise {
             time_upper_bound: WallTime(body.u64("time")?),

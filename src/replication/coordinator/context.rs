@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sloop_wire::message::{Outcome, ServerError};
+use sloop_wire::message::{Outcome, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{Instant, Key, NodeId};
 
@@ -12,7 +12,7 @@ use super::regions::StalledGateways;
 use crate::collections::timers::Timers;
 use crate::peer::PeerRequest;
 use crate::state::ShardState;
-use crate::state::continuations::{GetId, ReplyTo, RequestRpc, Requester, RpcPurpose};
+use crate::state::continuations::{ReplyTo, RequestRpc, Requester, RpcPurpose, SubrequestId};
 
 /// What the coordinator does with a request after the request has handled an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,12 +38,12 @@ pub(super) struct Shared {
     pub(super) stalled_gateways: StalledGateways,
     /// Counts the reads that could have involved other replicas, in order to sample some of them for read repair.
     pub(super) replicated_reads: u64,
-    /// The listing and the key of each get that has no outcome yet.
-    pub(super) gets: BTreeMap<GetId, (Requester, Key)>,
-    /// The gets that the shard has yet to start.
-    pub(super) unstarted_gets: Vec<(ReplyTo, Key)>,
-    /// Number of gets since startup.
-    get_count: u64,
+    /// The parent and the key of each subrequest that has no outcome yet.
+    pub(super) subrequests: BTreeMap<SubrequestId, (Requester, Option<Key>)>,
+    /// The subrequests that the shard has yet to start.
+    pub(super) unstarted_subrequests: Vec<(ReplyTo, Request)>,
+    /// Number of subrequests since startup.
+    subrequest_count: u64,
 }
 
 /// Everything that a request can use while it handles an input.
@@ -78,12 +78,17 @@ impl RequestContext<'_> {
         self.state.send(to, partition, request, RpcPurpose::Coordinator(self.reply_to.requester, rpc));
     }
 
-    /// Reads a linearizable key as a client would. The outcome goes to the request's `on_get`.
-    pub(super) fn get(&mut self, key: Key) {
-        self.shared.get_count += 1;
-        let id = GetId(self.shared.get_count);
-        self.shared.gets.insert(id, (self.reply_to.requester, key.clone()));
-        self.shared.unstarted_gets.push((ReplyTo { requester: Requester::Listing(id), ..self.reply_to }, key));
+    /// Starts a read for one of this shard's partitions, as a client would. [`Coordinator::finish_subrequests`] passes
+    /// its outcome to this request.
+    ///
+    /// [`Coordinator::finish_subrequests`]: super::Coordinator::finish_subrequests
+    pub(super) fn start(&mut self, request: Request) {
+        self.shared.subrequest_count += 1;
+        let id = SubrequestId(self.shared.subrequest_count);
+        self.shared.subrequests.insert(id, (self.reply_to.requester, request.key().cloned()));
+        self.shared
+            .unstarted_subrequests
+            .push((ReplyTo { requester: Requester::Parent(id), ..self.reply_to }, request));
     }
 
     /// Sends the request's only reply.

@@ -1,4 +1,4 @@
-//! The coordinator of gets, puts, patches, deletes and listings (Dynamo, §4.5).
+//! The coordinator of gets, puts, patches, deletes, listings and change feeds (Dynamo, §4.5).
 //!
 //! Any node accepts any request. A replica of the key coordinates the request itself, and any other node forwards it,
 //! at most once. If no replica is reachable, the first fallback node coordinates writes (sloppy quorum).
@@ -11,6 +11,7 @@
 //!   write          [Forward] ─▶ [Read] ─▶ PendingWrite ─┬─▶ LocalWrite (N = 1)
 //!                                                       └─▶ Replication
 //!   list           [Forward] ─▶ Listing ─▶ PendingPage
+//!   changes        ChangePage
 //! ```
 //!
 //! A phase may start with a lookup in the store, so `Coordinator::run` starts it after the input that has ended the
@@ -25,6 +26,7 @@ mod read_repair;
 pub(super) mod staleness;
 mod pending_page;
 mod list;
+mod changes;
 mod write;
 mod local_write;
 mod replicate;
@@ -37,6 +39,7 @@ mod timestamp;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use changes::ChangePage;
 use context::{Progress, RequestContext, Shared};
 use forward::Forward;
 use list::Listing;
@@ -44,7 +47,7 @@ use local_write::LocalWrite;
 use pending_page::PendingPage;
 use read::{Read, ReadPurpose};
 use replicate::Replication;
-use sloop_wire::message::{Delete, Get, Put, Refusal, Request, ServerError, WriteMode};
+use sloop_wire::message::{Delete, ListChanges, Put, Refusal, Request, ServerError, WriteMode};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId};
 use write::{Payload, PendingWrite};
@@ -84,6 +87,7 @@ enum ActiveRequest {
     Read(Box<Read>),
     List(Box<Listing>),
     PendingPage(Box<PendingPage>),
+    Changes(Box<ChangePage>),
     /// The retry of a blind write that is waiting for [`MIN_RETRY_AGE`](sloop_wire::limits::MIN_RETRY_AGE).
     EarlyRetry(Box<PendingWrite>),
     /// A write that is waiting for the store to load its key, or to have room for it.
@@ -109,7 +113,7 @@ impl ActiveRequest {
     /// Returns the partition whose versions the request holds or is about to hold. A forwarded request holds none.
     fn partition(&self) -> Option<Partition> {
         match self {
-            ActiveRequest::Forward(_) | ActiveRequest::PendingPage(_) => None,
+            ActiveRequest::Forward(_) | ActiveRequest::PendingPage(_) | ActiveRequest::Changes(_) => None,
             ActiveRequest::Read(read) => Some(read.fanout.partition),
             ActiveRequest::List(listing) => Some(listing.fanout.partition),
             ActiveRequest::EarlyRetry(write) | ActiveRequest::PendingWrite(write) => Some(write.spec.partition),
@@ -138,6 +142,7 @@ impl ActiveRequest {
             (ActiveRequest::Replicate(write), RequestRpc::Replicate { replica }) => {
                 write.on_response(cx, replica, from, response)
             }
+            (ActiveRequest::Changes(page), RequestRpc::Changes) => page.on_response(cx, from, response),
             // The response belongs to an earlier phase or attempt.
             _ => Progress::Pending,
         }
@@ -148,6 +153,7 @@ impl ActiveRequest {
             ActiveRequest::Forward(forward) => forward.on_timer(cx),
             ActiveRequest::Read(read) => read.on_timer(cx),
             ActiveRequest::List(listing) => listing.on_timer(cx),
+            ActiveRequest::Changes(page) => page.on_timer(cx),
             ActiveRequest::Replicate(replication) => replication.on_timer(cx),
             ActiveRequest::EarlyRetry(write) => write.wait_for_age(cx),
             // The timer is left over from an earlier phase.
@@ -178,6 +184,7 @@ impl ActiveRequest {
             ActiveRequest::Read(read) => read.timeout_error(cx.state),
             ActiveRequest::List(listing) => listing.error(),
             ActiveRequest::PendingPage(page) => page.error(),
+            ActiveRequest::Changes(page) => page.error(),
             ActiveRequest::EarlyRetry(write) | ActiveRequest::PendingWrite(write) => write.quorum_error(),
             ActiveRequest::LocalWrite(_) => ServerError::QuorumNotMet { needed: 1, got: 0 },
             ActiveRequest::Replicate(replication) => return replication.on_deadline(cx),
@@ -220,6 +227,8 @@ impl Coordinator {
             state.reply(reply_to.requester, Err(ServerError::Malformed { reason }));
         } else if let Request::Siblings(key) = request {
             self.start_read(state, store, reply_to, Read::new(key, partition, ReadPurpose::Siblings));
+        } else if let Request::Changes(request) = request {
+            self.start_changes(state, reply_to, request);
         } else if !state.is_readable_replica(partition) {
             let is_suspended = state.missing.is_suspended(partition);
             let error = is_suspended.then(|| AdmissionError::Corrupt(partition).to_server_error(state.core));
@@ -241,7 +250,7 @@ impl Coordinator {
         request: Request,
     ) {
         let partition = request.partition(state.ring);
-        if matches!(request, Request::Siblings(_)) {
+        if matches!(request, Request::Siblings(_) | Request::Changes(_)) {
             state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
         } else if let Err(error) = request.validate() {
             state.reply(reply_to.requester, Err(error));
@@ -310,7 +319,7 @@ impl Coordinator {
                 )
             }
             Request::Edit(_) | Request::Group(_) => unreachable!("the request is invalid for an ordinary key"),
-            Request::Siblings(_) => unreachable!("a request for the local versions is never forwarded"),
+            Request::Siblings(_) | Request::Changes(_) => unreachable!("the request is never forwarded"),
         };
         match write {
             Ok(write) => match write.wait_for_age(cx) {
@@ -336,6 +345,16 @@ impl Coordinator {
     fn start_listing(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut listing: Listing) {
         let progress = listing.start(&mut self.context(state, reply_to));
         self.advance(state, reply_to, ActiveRequest::List(Box::new(listing)), progress);
+    }
+
+    fn start_changes(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: ListChanges) {
+        match ChangePage::new(state, request) {
+            Ok(mut page) => {
+                let progress = page.start(&mut self.context(state, reply_to));
+                self.advance(state, reply_to, ActiveRequest::Changes(Box::new(page)), progress);
+            }
+            Err(error) => state.reply(reply_to.requester, Err(error)),
+        }
     }
 
     /// Starts a write, with a read if it needs one.
@@ -586,20 +605,20 @@ impl Coordinator {
         });
     }
 
-    /// Returns a get that a listing needs, which the caller must start.
+    /// Returns a request that another one needs, which the caller must start.
     #[inline]
-    pub(super) fn next_get(&mut self) -> Option<(ReplyTo, Request)> {
-        let (reply_to, key) = self.shared.unstarted_gets.pop()?;
-        Some((reply_to, Request::Get(Get::new(key))))
+    pub(super) fn next_subrequest(&mut self) -> Option<(ReplyTo, Request)> {
+        self.shared.unstarted_subrequests.pop()
     }
 
-    /// Passes the outcomes of such gets to their listings.
+    /// Passes the outcomes of such requests to their parents.
     #[inline]
-    pub(super) fn finish_gets(&mut self, state: &mut ShardState) {
-        while let Some((id, outcome)) = state.finished_gets.pop() {
-            let Some((requester, key)) = self.shared.gets.remove(&id) else { continue };
-            self.dispatch(state, requester, |request, cx| match request {
-                ActiveRequest::PendingPage(page) => page.on_get(cx, &key, outcome),
+    pub(super) fn finish_subrequests(&mut self, state: &mut ShardState) {
+        while let Some((id, outcome)) = state.finished_subrequests.pop() {
+            let Some((parent, key)) = self.shared.subrequests.remove(&id) else { continue };
+            self.dispatch(state, parent, |request, cx| match (request, key) {
+                (ActiveRequest::PendingPage(page), Some(key)) => page.on_get(cx, &key, outcome),
+                (ActiveRequest::Changes(page), None) => page.on_listed(cx, outcome),
                 _ => Progress::Pending,
             });
         }
@@ -751,7 +770,7 @@ impl Coordinator {
     pub(super) fn in_flight(&self) -> usize {
         let shared = &self.shared;
         let requests = self.requests.len() + self.read_repairs.len() + shared.late_writes.len();
-        requests + shared.awaiting_layout.len() + shared.gets.len()
+        requests + shared.awaiting_layout.len() + shared.subrequests.len()
     }
 
     fn context<'a>(&'a mut self, state: &'a mut ShardState, reply_to: ReplyTo) -> RequestContext<'a> {

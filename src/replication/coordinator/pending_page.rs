@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use sloop_wire::message::{Outcome, Page, Reply, ServerError};
+use sloop_wire::message::{Get, Outcome, Page, Reply, Request, ServerError};
 use sloop_wire::types::Key;
 
 use super::context::{Progress, RequestContext};
@@ -32,7 +32,7 @@ impl PendingPage {
 
     pub(super) fn start(&mut self, cx: &mut RequestContext) -> Progress {
         for key in &self.undecided {
-            cx.get(key.clone());
+            cx.start(Request::Get(Get::new(key.clone())));
         }
         self.reply_if_decided(cx)
     }

@@ -26,6 +26,7 @@ use super::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
 use super::ring::{ChangeStep, CoreLags, View};
 use crate::causality::deletion::{QueuePage, QueueRange};
 use crate::causality::entries::EncodedEntries;
+use crate::changes::{LogPage, LogQuery};
 use crate::ids::{LoadId, Lsn, PeerRequestId, RequestId, ScanId, TicketId};
 use crate::io::arrival::Arrival;
 use crate::io::event::{Event, FailureReason};
@@ -48,6 +49,8 @@ pub enum Input {
     WalFailed { actor: ActorId },
     /// The result of [`Effect::Scan`].
     Scanned { scan: ScanId, page: ScanResult },
+    /// The result of [`Effect::ReadChangeLog`], which is `None` if the node keeps no change log.
+    ChangeLogRead { id: ScanId, page: Option<Box<LogPage>> },
     /// The result of [`Effect::ReadQueue`].
     QueueRead { partition: Partition, page: Result<QueuePage, Unreadable> },
     /// A peer's request. The shard answers with exactly one [`Effect::PeerResponse`], no later than the first tick
@@ -143,6 +146,9 @@ pub enum Effect {
     Append(Append),
     /// Scan the durable versions of a partition. Completed by [`Input::Scanned`].
     Scan { id: ScanId, scan: Scan },
+    /// Read the node's change log, which must have the keys of all group commits that any shard has acknowledged.
+    /// Completed by [`Input::ChangeLogRead`].
+    ReadChangeLog { id: ScanId, query: LogQuery },
     /// Read a page of durable entries from a garbage collection queue. A partition has at most one such read in flight.
     /// Completed by [`Input::QueueRead`].
     ReadQueue(QueueRange),
@@ -219,6 +225,8 @@ pub enum Mutation {
         /// `incoming`.
         replaced: SmallVec<[Replacement; 1]>,
         leaf_delta: LeafDelta,
+        /// Whether the key has only moved here, to a replica that is being filled. The change log omits it.
+        is_transfer: bool,
     },
     /// Keys that the shard does not have are added in bulk.
     Ingest(Arc<Ingest>),
@@ -349,7 +357,13 @@ impl Mutation {
         merged: Arc<VersionSet>,
     ) -> Mutation {
         let replaced = merged.replacements(&incoming, before);
-        Mutation::Merge { leaf_delta: LeafDelta::between(key, before, Some(&merged)), merged, incoming, replaced }
+        Mutation::Merge {
+            leaf_delta: LeafDelta::between(key, before, Some(&merged)),
+            merged,
+            incoming,
+            replaced,
+            is_transfer: false,
+        }
     }
 
     /// Returns the operations that a mutation of a single key replaced.

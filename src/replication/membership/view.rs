@@ -9,12 +9,12 @@ use sloop_wire::types::NodeId;
 
 use super::io::{Effect, MembershipEvent};
 use super::layout_change::LayoutTracker;
-use super::member_table::{CompletedStep, MemberRecord};
+use super::member_table::{CompletedStep, MemberRecord, MemberState};
 use super::slowness::demote_slow_members;
 use super::state::MembershipState;
 use super::timers::Env;
 use crate::ids::ClusterVersion;
-use crate::ring::{ChangeStep, LayoutChange, Liveness, Member, Proximity, View};
+use crate::ring::{ChangeStep, LayoutChange, Liveness, Member, NodeRecord, Proximity, Standing, View};
 
 #[derive(Debug, Default)]
 pub(super) struct ViewPublisher {
@@ -77,7 +77,9 @@ impl ViewPublisher {
         };
         let is_same_step = previous.is_some_and(|view| reflects_active_step(view, &state.layouts));
         let cleaned_up = unchanged.map_or_else(|| cleaned_up(state, previous), |view| view.cleaned_up.clone());
+        let records = unchanged.map_or_else(|| records(state), |view| Arc::clone(&view.records));
         if let Some(view) = previous {
+            let has_same_members = has_same_members && (unchanged.is_some() || view.records == records);
             let has_same_layout = is_same_step && view.layout.id() == read_layout.id() && view.cleaned_up == cleaned_up;
             if has_same_members && has_same_layout && view.clock == clock && view.version == version {
                 return;
@@ -94,7 +96,8 @@ impl ViewPublisher {
         let layout = Arc::clone(read_layout);
         let members = members.into_owned();
         let me = state.table.local_id();
-        let view = Arc::new(View { me, epoch, version, layout, change, members, clock, cleaned_up });
+        let cluster = state.cluster.id;
+        let view = Arc::new(View { me, cluster, epoch, version, layout, change, members, records, clock, cleaned_up });
         self.published = Some(Arc::clone(&view));
         env.effects.push(Effect::View(view));
     }
@@ -107,6 +110,19 @@ fn members(state: &MembershipState) -> Vec<Member> {
     let mut members: Vec<Member> = records.map(|record| to_member(state, record)).collect();
     demote_slow_members(&mut members, &state.layouts.active().current);
     members
+}
+
+/// Computes [`View::records`].
+fn records(state: &MembershipState) -> Arc<[NodeRecord]> {
+    let records = state.table.iter().map(|record| {
+        let standing = match record.state {
+            MemberState::Staged | MemberState::Member => Standing::Active,
+            MemberState::Leaving => Standing::Leaving,
+            MemberState::Removed => Standing::Removed,
+        };
+        NodeRecord { node: record.node, generation: record.generation, standing }
+    });
+    records.collect()
 }
 
 /// Computes [`View::cleaned_up`]. It never goes back to `None` for the same layout, even if a member is replaced or

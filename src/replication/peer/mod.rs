@@ -17,6 +17,7 @@ use super::causality::{AcceptorRecord, Ballot, CausalHistory, OperationHash, Rep
 use super::limits::MIN_LARGE_SET_BYTES;
 use super::merkle::{LEAVES_PER_TREE, LeafSet, RegisterLeaves};
 use crate::causality::entries::EncodedEntries;
+use crate::changes::{LogPage, LogQuery};
 use crate::peer::background_work::BackgroundWork;
 
 /// A request to a peer.
@@ -64,6 +65,9 @@ pub enum PeerRequest {
     /// Count the backlog of hints that the shard of this partition has for `target`, in all of its partitions. Answered
     /// by [`PeerResponse::Backlog`]. Needs cluster version 2.
     CountHints { partition: Partition, target: NodeId },
+    /// Read the node's change log, through the shard of this partition. Answered by [`PeerResponse::Changes`]. Needs
+    /// cluster version 4.
+    Changes(Partition, Box<LogQuery>),
 }
 
 /// Asks a replica whether a register is its newest one, and whether it has durably voted for it.
@@ -382,6 +386,13 @@ pub enum PeerResponse {
     Outbid(Ballot),
     /// For [`PeerRequest::CountHints`], the number of hints that the target should wait for.
     Backlog(u64),
+    /// A page of the receiver's change log.
+    Changes {
+        /// The [generation](crate::ring::NodeRecord::generation) of its data directory.
+        generation: u32,
+        /// The page, or `None` if the receiver keeps no log.
+        page: Option<Box<LogPage>>,
+    },
     /// The receiver rejected the request.
     Rejected(Rejection),
 }
@@ -441,7 +452,7 @@ impl PeerRequest {
             PeerRequest::Ping(_) | PeerRequest::Confirm(_) => true,
             PeerRequest::Offer(_) | PeerRequest::Sending(_) | PeerRequest::List(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) => false,
-            PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } => false,
+            PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } | PeerRequest::Changes(..) => false,
         }
     }
 
@@ -454,7 +465,7 @@ impl PeerRequest {
     pub fn is_write(&self) -> bool {
         match self {
             PeerRequest::Merge(_) | PeerRequest::Offer(_) => true,
-            PeerRequest::Fetch(_) | PeerRequest::List(_) => false,
+            PeerRequest::Fetch(_) | PeerRequest::List(_) | PeerRequest::Changes(..) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) | PeerRequest::Sending(_) => false,
             PeerRequest::Recover(_) | PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } => false,
             PeerRequest::Forward(request) => request.is_write(),
@@ -484,6 +495,7 @@ impl PeerRequest {
             PeerRequest::Confirm(Confirm { key, .. }) | PeerRequest::QuorumRead(key) => Some(key),
             PeerRequest::Withdraw { key, .. } => Some(key),
             PeerRequest::Forward(request) => request.key(),
+            PeerRequest::Changes(..) => None,
             PeerRequest::Recover(_) | PeerRequest::Ping(_) | PeerRequest::CountHints { .. } => None,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Gc(_) => None,
         }
@@ -506,6 +518,7 @@ impl PeerRequest {
             PeerRequest::Ping(partition) | PeerRequest::CountHints { partition, .. } => *partition,
             PeerRequest::Recover(partitions) => partitions[0].0,
             PeerRequest::List(list) => list.partition,
+            PeerRequest::Changes(partition, _) => *partition,
             PeerRequest::Gc(request) => request.partition,
         }
     }
@@ -581,6 +594,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
         PeerRequest::Forward(request) => request_bytes(request),
         PeerRequest::Pull(pull) => 8 * (pull.known.len() + pull.skipped.len()),
         PeerRequest::List(list) => list.prefix.len(),
+        PeerRequest::Changes(_, query) => query.prefix.len(),
         PeerRequest::Recover(partitions) => partitions.iter().map(|(_, leaves)| 2 + 8 * leaves.encode().count()).sum(),
         PeerRequest::Gc(gc) => match &gc.step {
             GcStep::Agree(keys) => keys.iter().map(|(key, _)| key.as_bytes().len() + 10).sum(),

@@ -482,6 +482,8 @@ fn view(liveness: impl Fn(u64) -> Liveness) -> View {
         members,
         clock: ClusterClock::default(),
         cleaned_up: None,
+        cluster: sloop_wire::types::ClusterId(0),
+        records: [].into(),
     }
 }
 

@@ -9,7 +9,7 @@ use sloop_hedging::distance::{Distance, Proximity};
 use sloop_wire::message::{RingMap, RingNode, RingRegions};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap, region_of};
-use sloop_wire::types::{ActorId, NodeId};
+use sloop_wire::types::{ActorId, ClusterId, NodeId};
 use smallvec::SmallVec;
 
 use super::clock::ClusterClock;
@@ -57,11 +57,33 @@ pub struct Member {
     pub is_demoted: bool,
 }
 
+/// What the view knows about every node that has ever joined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the undocumented fields are documented by their types")]
+pub struct NodeRecord {
+    pub node: NodeId,
+    /// Number of data directories that had the node's name before the current one.
+    pub generation: u32,
+    pub standing: Standing,
+}
+
+/// Whether a data directory can still become a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// It is in a layout, or waits to be added to one.
+    Active,
+    /// It has been dropped from the layout, and hands off its data.
+    Leaving,
+    /// It has left or was removed.
+    Removed,
+}
+
 /// An immutable snapshot of the cluster, as seen by one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the undocumented fields are documented by their types")]
 pub struct View {
     pub me: NodeId,
+    pub cluster: ClusterId,
     /// Increases with each new view, starting at 1. It is 0 until the node knows its cluster.
     pub epoch: u64,
     /// The version whose formats this node writes.
@@ -71,6 +93,8 @@ pub struct View {
     pub change: Option<Arc<LayoutChange>>,
     /// All members including this node, sorted by id. Some may not be in the layout yet.
     pub members: Vec<Member>,
+    /// All nodes that have ever joined, sorted by id.
+    pub records: Arc<[NodeRecord]>,
     pub clock: ClusterClock,
     /// The members that store nothing but the partitions that they [hold](Layout::holders) in `layout`, sorted by id.
     /// It is `None` until all members have finished the change to that layout, and during the next change.
@@ -102,11 +126,13 @@ impl View {
         };
         View {
             me: node,
+            cluster: ClusterId(0),
             epoch: 0,
             version: ClusterVersion::PREVIOUS,
             layout,
             change: None,
             members: vec![me],
+            records: Arc::new([NodeRecord { node, generation: 0, standing: Standing::Active }]),
             clock: ClusterClock::default(),
             cleaned_up: None,
         }
@@ -195,6 +221,12 @@ impl View {
         let Some(entry) = layout.node(node) else { return false };
         // The standalone layout has no real data directory id.
         self.epoch == 0 || self.member(node).is_some_and(|member| member.data_dir_id == entry.data_dir_id)
+    }
+
+    /// Looks up the record of a node that has ever joined.
+    pub fn record(&self, node: NodeId) -> Option<&NodeRecord> {
+        let index = self.records.binary_search_by_key(&node, |record| record.node).ok()?;
+        Some(&self.records[index])
     }
 
     /// Looks up a member by id.

@@ -50,10 +50,13 @@ use super::replica;
 use super::ring::{Resource, View};
 use super::state::ShardState;
 pub use super::state::config::ShardConfig;
-use super::state::continuations::{InFlight, KeyTask, LoadPurpose, ReplyTo, Requester, RpcPurpose, ScanPurpose};
+use super::state::continuations::{
+    InFlight, KeyTask, LoadPurpose, LogReader, ReplyTo, RequestRpc, Requester, RpcPurpose, ScanPurpose,
+};
 use super::state::key_queues::KeyVersions;
 use super::state::pending_responses::{PendingResponse, ReplicaRequest};
 use super::state::rpc::PendingRpc;
+use crate::changes::LogPage;
 use crate::ids::{ClusterVersion, LoadId, Lsn, RequestId, ScanId};
 use crate::io::arrival::Arrival;
 use crate::io::stats::Stats;
@@ -127,8 +130,8 @@ impl Shard {
         // Each reply makes room for another request, which may itself be answered at once.
         loop {
             self.coordinator.run(&mut self.state, store);
-            while let Some((reply_to, get)) = self.coordinator.next_get() {
-                self.on_request(reply_to, get, store);
+            while let Some((reply_to, request)) = self.coordinator.next_subrequest() {
+                self.on_request(reply_to, request, store);
             }
             if self.paxos.has_work(&self.state) {
                 self.paxos.run(&mut self.state, store);
@@ -136,7 +139,7 @@ impl Shard {
                     self.admission.park(now.instant, id, value_bytes);
                 }
             }
-            self.coordinator.finish_gets(&mut self.state);
+            self.coordinator.finish_subrequests(&mut self.state);
             for effect in &self.state.effects[counted..] {
                 if let Effect::Reply { id, outcome } = effect {
                     self.admission.on_reply(now.instant, *id, outcome);
@@ -164,6 +167,7 @@ impl Shard {
             }
             Input::Loaded { load, result } => self.on_loaded(load, result),
             Input::Scanned { scan, page } => self.on_scanned(scan, page),
+            Input::ChangeLogRead { id, page } => self.on_change_log_read(id, page),
             Input::QueueRead { partition, page } => gc.on_queue_read(state, partition, page),
             Input::Synced { through } => {
                 self.on_synced(through);
@@ -326,9 +330,12 @@ impl Shard {
         arrival: Arrival,
         store: &mut impl LocalStore,
     ) {
-        self.gc.pace.on_request();
-        self.state.keep_measuring_lags();
         let reply_to = ReplyTo { requester: Requester::Client(id), arrival };
+        // A consumer polls even an idle cluster.
+        if !matches!(request, Request::Changes(_)) {
+            self.gc.pace.on_request();
+            self.state.keep_measuring_lags();
+        }
         // Listings are limited by the number of scans.
         let Some(key) = request.key() else { return self.on_request(reply_to, request, store) };
         let class = self.admission.classify(&self.state, store.merkle_trees(), tenant, key, &request);
@@ -467,7 +474,7 @@ impl Shard {
         mut request: PeerRequest,
         store: &mut impl LocalStore,
     ) {
-        if !matches!(request, PeerRequest::Gc(_) | PeerRequest::Ping(_)) {
+        if !matches!(request, PeerRequest::Gc(_) | PeerRequest::Ping(_) | PeerRequest::Changes(..)) {
             self.gc.pace.on_request();
         }
         if request.is_read() || request.is_write() {
@@ -537,6 +544,7 @@ impl Shard {
             PeerRequest::Pull(pull) => serve::on_pull(state, reply_to, pull),
             PeerRequest::Recover(peer) => self.barriers.on_request(state, reply_to, peer, store.merkle_trees()),
             PeerRequest::List(list) => replica::on_list(state, reply_to, *list),
+            PeerRequest::Changes(_, query) => replica::on_changes(state, reply_to, *query),
             // Garbage collection requires that both nodes use the same layout and that no layout change is in progress.
             PeerRequest::Gc(_) if sender.layout != state.view.newest_layout_id() || state.view.change.is_some() => {
                 let rejection = Rejection::LayoutMismatch(state.view.newest_layout_id());
@@ -691,12 +699,12 @@ impl Shard {
             KeyTask::Propose(round) => proposer.on_key_loaded(state, router, (key, round), newest),
             KeyTask::Merge(versions) => state.merge(key, &versions, newest).0,
             KeyTask::Pulled(id, pulled) => {
-                let (merged, lsn) = state.merge(key, &pulled, newest);
+                let (merged, lsn) = state.merge_pulled(key, &pulled, newest);
                 repair.on_session_input(state, id, SessionInput::Merged { key, pulled: &pulled, merged: &merged, lsn });
                 merged
             }
             KeyTask::Copied(id, register) => {
-                let (merged, lsn) = state.merge(key, &register, newest);
+                let (merged, lsn) = state.merge_pulled(key, &register, newest);
                 self.recovery.copies.on_merged(id, Some(lsn));
                 merged
             }
@@ -732,6 +740,22 @@ impl Shard {
                 self.recovery.copies.on_scanned(state, id, page);
                 self.recovery.run_copies(state);
             }
+        }
+    }
+
+    /// Routes a page of the change log to its continuation.
+    fn on_change_log_read(&mut self, id: ScanId, page: Option<Box<LogPage>>) {
+        let Shard { state, coordinator, .. } = self;
+        let me = state.view.me;
+        let response = match state.view.record(me) {
+            Some(record) => PeerResponse::Changes { generation: record.generation, page },
+            None => PeerResponse::Rejected(Rejection::NoData),
+        };
+        match state.store_reads.on_log_read(id) {
+            LogReader::Coordinator(requester) => {
+                coordinator.on_response(state, requester, RequestRpc::Changes, me, Ok(response))
+            }
+            LogReader::Peer(requester) => state.respond_if_pending(requester, response),
         }
     }
 

@@ -23,20 +23,20 @@ pub(crate) enum Requester {
     Peer(TicketId),
     /// This node as the gateway of a peer's write, for its own copy.
     OwnCopy(TicketId),
-    /// A listing on this shard, which reads a linearizable key.
-    Listing(GetId),
+    /// Another request on this shard, of which this one is a part.
+    Parent(SubrequestId),
 }
 
 impl Requester {
     /// Returns whether the request has started on this node, so that no other node looks for a replica to serve it.
     pub(crate) fn is_origin(self) -> bool {
-        matches!(self, Requester::Client(_) | Requester::Listing(_))
+        matches!(self, Requester::Client(_) | Requester::Parent(_))
     }
 }
 
-/// The id of a get that a listing has started.
+/// The id of a request that another has started: a get for a listing, or a listing for a change feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct GetId(pub(crate) u64);
+pub(crate) struct SubrequestId(pub(crate) u64);
 
 /// The recipient of a reply, with the age and the deadline of its request.
 #[derive(Clone, Copy, Debug)]
@@ -98,6 +98,8 @@ pub(crate) enum RequestRpc {
     Forward {
         id: u64,
     },
+    /// A read of a change log.
+    Changes,
 }
 
 /// The continuation of an RPC.
@@ -211,6 +213,15 @@ pub(crate) enum ScanPurpose {
     Session(SessionId),
     /// The local digests for a page of registers.
     Copy(CopyId),
+}
+
+/// The continuation of a read of the change log.
+#[derive(Debug)]
+pub(crate) enum LogReader {
+    /// A request in the coordinator's table.
+    Coordinator(Requester),
+    /// A peer's request.
+    Peer(Requester),
 }
 
 /// An operation that holds versions of a partition in memory, or is about to.

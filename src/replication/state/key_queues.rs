@@ -244,7 +244,29 @@ impl ShardState {
     /// Merges `incoming` into the key's newest versions, and appends the result to the WAL if anything changed.
     /// Duplicates of replaced operations are left out, and so is a fork of a register. Returns the newest versions and
     /// the LSN that makes them durable.
+    #[inline]
     pub(crate) fn merge(&mut self, key: &Key, incoming: &Arc<VersionSet>, newest: KeyVersions) -> (KeyVersions, Lsn) {
+        self.merge_as(key, incoming, newest, false)
+    }
+
+    /// Like [`ShardState::merge`], for versions that were pulled from another replica.
+    pub(crate) fn merge_pulled(
+        &mut self,
+        key: &Key,
+        pulled: &Arc<VersionSet>,
+        newest: KeyVersions,
+    ) -> (KeyVersions, Lsn) {
+        let is_transfer = newest.is_none() && !self.is_readable_replica(self.ring.partition(key));
+        self.merge_as(key, pulled, newest, is_transfer)
+    }
+
+    fn merge_as(
+        &mut self,
+        key: &Key,
+        incoming: &Arc<VersionSet>,
+        newest: KeyVersions,
+        is_transfer: bool,
+    ) -> (KeyVersions, Lsn) {
         if self.detect_fork(newest.as_deref(), incoming) {
             match &newest {
                 Some(ours) if ours.is_seconded() || !incoming.is_seconded() => self.settle_fork(key, ours),
@@ -282,7 +304,7 @@ impl ShardState {
             && replaced.iter().all(|r| incoming.as_slice().iter().any(|by| by.replaced().contains(&r.operation)));
         // `Append::needs_earlier_records` compares the pointers, so any other result needs its own `Arc`.
         let merged = if is_self_contained { Arc::clone(&incoming) } else { Arc::new(Arc::unwrap_or_clone(merged)) };
-        let mutation = Mutation::Merge { merged: Arc::clone(&merged), incoming, replaced, leaf_delta };
+        let mutation = Mutation::Merge { merged: Arc::clone(&merged), incoming, replaced, leaf_delta, is_transfer };
         let lsn = self.append_versions(key.clone(), Some(Arc::clone(&merged)), mutation);
         (Some(merged), lsn)
     }

@@ -31,7 +31,7 @@ use sloop_wire::types::{ActorId, CoreId, Key, NodeId, Now, WallTime};
 
 use self::actor::Actor;
 use self::config::ShardConfig;
-use self::continuations::{GetId, ReplyTo, Requester};
+use self::continuations::{ReplyTo, Requester, SubrequestId};
 use self::fences::Fences;
 use self::hint_wait::HintWait;
 use self::key_queues::KeyQueues;
@@ -137,7 +137,7 @@ pub(crate) struct ShardState {
     /// Forwarded writes that another coordinator may have applied.
     maybe_written: BTreeMap<Requester, MaybeWritten>,
     /// The outcomes of the gets of listings, until the coordinator takes them.
-    pub(crate) finished_gets: Vec<(GetId, Outcome)>,
+    pub(crate) finished_subrequests: Vec<(SubrequestId, Outcome)>,
     pub(crate) fences: Fences,
     pub(crate) stats: Stats,
 }
@@ -207,7 +207,7 @@ impl ShardState {
             pending_proposal_bytes: 0,
             listings: 0,
             maybe_written: BTreeMap::new(),
-            finished_gets: Vec::new(),
+            finished_subrequests: Vec::new(),
             fences: Fences::new(seed),
             stats: Stats::default(),
         }
@@ -445,7 +445,7 @@ impl ShardState {
         }
         match requester {
             Requester::Client(id) => self.effects.push(Effect::Reply { id, outcome }),
-            Requester::Listing(id) => self.finished_gets.push((id, outcome)),
+            Requester::Parent(id) => self.finished_subrequests.push((id, outcome)),
             Requester::Peer(_) | Requester::OwnCopy(_) => {
                 self.respond(requester, PeerResponse::Outcome(Box::new(outcome)))
             }
@@ -457,7 +457,7 @@ impl ShardState {
         match requester {
             Requester::Peer(ticket) => self.effects.push(Effect::PeerResponse { ticket, response }),
             Requester::OwnCopy(ticket) => self.on_passed_on(ticket, self.view.me, Ok(response)),
-            Requester::Client(_) | Requester::Listing(_) => unreachable!("{requester:?} is not a peer"),
+            Requester::Client(_) | Requester::Parent(_) => unreachable!("{requester:?} is not a peer"),
         }
     }
 }

@@ -23,6 +23,8 @@ pub(crate) enum PendingResponse {
     Scan,
     /// The store has to scan this partition for a listing.
     Listing(Partition),
+    /// The store has to read the change log.
+    ChangeLog,
     /// All earlier WAL records have to be fsynced before registers are compared.
     Barrier,
     /// Garbage collection has to read the keys of an `Agree` step.
@@ -59,9 +61,8 @@ impl PendingResponse {
             PendingResponse::Vote(vote) => Some(ring.partition(&vote.key)),
             PendingResponse::Fetch(fetch) => Some(ring.partition(&fetch.key)),
             PendingResponse::Listing(partition) => Some(*partition),
-            PendingResponse::Durable(_) | PendingResponse::Scan | PendingResponse::Barrier | PendingResponse::Gc => {
-                None
-            }
+            PendingResponse::Durable(_) | PendingResponse::Barrier | PendingResponse::Gc => None,
+            PendingResponse::Scan | PendingResponse::ChangeLog => None,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Asynchronous reads from the local store: loads of single keys, and range scans.
+//! Asynchronous reads from the local store: loads of single keys, range scans, and reads of the change log.
 
 use std::collections::BTreeMap;
 
@@ -6,17 +6,22 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
 use super::ShardState;
-use super::continuations::{LoadPurpose, ScanPurpose};
+use super::continuations::{LoadPurpose, LogReader, ScanPurpose};
+use crate::changes::LogQuery;
 use crate::collections::table::Table;
 use crate::ids::{LoadId, ScanId};
 use crate::io::store::AdmissionError;
 use crate::io::{Effect, LoadMode, LoadResult, Scan, ScanResult, Unreadable};
+
+/// Maximum number of reads of the change log in flight. They outlive their requests if the disk hangs.
+const MAX_LOG_READS: usize = 256;
 
 /// The loads and scans in flight.
 #[derive(Debug)]
 pub(crate) struct StoreReads {
     loads: Table<LoadId, (Partition, LoadPurpose)>,
     scans: BTreeMap<ScanId, (Partition, ScanPurpose)>,
+    log_reads: BTreeMap<ScanId, LogReader>,
     last_id: u64,
     /// For each partition that is or was suspended, the id of the last read whose result must be discarded.
     invalid_through: BTreeMap<Partition, u64>,
@@ -24,7 +29,13 @@ pub(crate) struct StoreReads {
 
 impl StoreReads {
     pub(crate) fn new(seed: u64) -> StoreReads {
-        StoreReads { loads: Table::new(seed), scans: BTreeMap::new(), last_id: 0, invalid_through: BTreeMap::new() }
+        StoreReads {
+            loads: Table::new(seed),
+            scans: BTreeMap::new(),
+            log_reads: BTreeMap::new(),
+            last_id: 0,
+            invalid_through: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn loads_in_flight(&self) -> usize {
@@ -49,6 +60,11 @@ impl StoreReads {
     pub(crate) fn on_scanned(&mut self, scan: ScanId, page: ScanResult) -> (ScanPurpose, ScanResult) {
         let (partition, purpose) = self.scans.remove(&scan).expect("a scan completes only once");
         (purpose, self.validate(partition, scan.0).and(page))
+    }
+
+    /// Completes a read of the change log, and returns its continuation.
+    pub(crate) fn on_log_read(&mut self, id: ScanId) -> LogReader {
+        self.log_reads.remove(&id).expect("a read completes only once")
     }
 
     /// Fails the partition's reads in flight, and those that start before [`StoreReads::resume`]. They might see either
@@ -90,6 +106,18 @@ impl ShardState {
     pub(super) fn load_as(&mut self, id: LoadId, purpose: LoadPurpose, key: Key, mode: LoadMode) {
         self.store_reads.loads.insert(id, (self.ring.partition(&key), purpose));
         self.effects.push(Effect::Load { load: id, key, mode });
+    }
+
+    /// Starts a read of the change log. Returns false if too many are in flight.
+    #[must_use]
+    pub(crate) fn read_change_log(&mut self, reader: LogReader, query: LogQuery) -> bool {
+        if self.store_reads.log_reads.len() >= MAX_LOG_READS {
+            return false;
+        }
+        let id = ScanId(self.store_reads.next_id());
+        self.store_reads.log_reads.insert(id, reader);
+        self.effects.push(Effect::ReadChangeLog { id, query });
+        true
     }
 
     /// Starts scanning one page of a partition.

@@ -269,6 +269,11 @@ impl DataDir {
         self.path.join("lsm")
     }
 
+    /// Returns the directory of the change log, which exists only if the node keeps one.
+    pub fn changes_dir(&self) -> PathBuf {
+        self.path.join("changes")
+    }
+
     /// Returns the path of the ballast file.
     pub fn ballast_path(&self) -> PathBuf {
         self.path.join("ballast")

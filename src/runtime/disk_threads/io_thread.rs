@@ -11,12 +11,14 @@ use std::time::Duration;
 use sloop_lsm::{Lsm, LsmError};
 use sloop_replication::causality::VersionSet;
 use sloop_replication::causality::deletion::QueuePage;
+use sloop_replication::changes::LogPage;
 use sloop_replication::ids::ScanId;
 use sloop_replication::io::{LoadMode, Scan, ScanPage, Unreadable};
 use sloop_store::{DiskError, Fetch, Flush, PartitionKey, QueueRead, UnflushedKey};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key};
 
+use super::change_log::ChangeLogHandle;
 use super::maintenance::MaintenanceCommand;
 use super::priority::{IO_THREAD_NICE, lower_priority, run_with_priority};
 use super::readers::{Reader, ReaderPool};
@@ -60,6 +62,8 @@ pub enum IoCompletion {
     Fetched { fetched: Vec<Fetched>, elapsed: Duration },
     /// A page of keys.
     Scanned { id: ScanId, page: Result<ScanPage, Unreadable> },
+    /// A page of the change log.
+    ChangeLogRead { id: ScanId, page: Box<LogPage> },
     /// A page of a garbage collection queue.
     QueueRead { partition: Partition, page: Result<QueuePage, Unreadable> },
     /// A flush has completed.
@@ -73,6 +77,7 @@ pub struct IoContext {
     pub ring: Ring,
     pub lsm: Lsm,
     pub maintenance: flume::Sender<MaintenanceCommand>,
+    pub change_log: Option<ChangeLogHandle>,
     pub on_completion: Box<dyn Fn(IoCompletion) + Send + Sync>,
 }
 
@@ -276,6 +281,10 @@ impl IoContext {
         if !self.wait_for_compaction(is_closed) {
             return;
         }
+        // After the flush, the WAL can no longer replace what a crash cuts off the change log.
+        if let Some(change_log) = &self.change_log {
+            change_log.sync();
+        }
         let outcome = self.lsm.write_flush(flush);
         if let Err(error) = &outcome {
             tracing::error!(core = %self.core, %error, "a flush failed: retrying");
@@ -330,7 +339,7 @@ mod tests {
         let on_completion = Box::new(move |completion| drop(done.send(completion)));
         let (maintenance, _) = flume::unbounded();
         let (clock, ring) = (Clock::start(), Ring::new(16));
-        let context = IoContext { core: CoreId(0), clock, ring, lsm, maintenance, on_completion };
+        let context = IoContext { core: CoreId(0), clock, ring, lsm, maintenance, change_log: None, on_completion };
         (IoThreads::start(context, 1).unwrap(), completions)
     }
 

@@ -3,6 +3,7 @@
 pub mod priority;
 mod read_errors;
 mod readers;
+pub mod change_log;
 pub mod io_thread;
 pub mod maintenance;
 pub(crate) mod monitor;

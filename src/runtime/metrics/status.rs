@@ -25,7 +25,7 @@ pub struct NodeStatus {
     pub tombstones: u64,
     /// Size of all keys and their versions.
     pub bytes: u64,
-    /// Size of the LSM tree on disk.
+    /// Size of the LSM tree and the change log on disk.
     pub disk_bytes: u64,
     /// Free disk space that puts may use.
     pub writable_bytes: u64,

@@ -45,7 +45,7 @@ pub const PEER_SENT_BYTES: &str = "sloop_peer_sent_bytes_total";
 pub const PEER_RECEIVED_BYTES: &str = "sloop_peer_received_bytes_total";
 
 /// Values of the `kind` label.
-const KINDS: [&str; 6] = ["get", "put", "delete", "siblings", "keys", "edit"];
+const KINDS: [&str; 7] = ["get", "put", "delete", "siblings", "keys", "edit", "changes"];
 
 /// Values of the `outcome` label of operations.
 const OUTCOMES: [&str; 6] = ["ok", "rejected", "quorum", "overloaded", "error", "expired"];
@@ -325,6 +325,7 @@ impl OperationKind {
             Request::Siblings(_) => 3,
             Request::ListKeys(_) => 4,
             Request::Edit(_) | Request::Group(_) => 5,
+            Request::Changes(_) => 6,
         })
     }
 }
@@ -367,6 +368,9 @@ fn outcome_label(outcome: &Outcome) -> usize {
             | ServerError::VersionLimit(_)
             | ServerError::WrongKeyKind { .. }
             | ServerError::NotFinalized { .. }
+            | ServerError::InvalidCursor { .. }
+            | ServerError::CursorExpired
+            | ServerError::ChangesDisabled { .. }
             | ServerError::OperationAhead { .. }
             | ServerError::LeaseFromFuture { .. }
             | ServerError::OperationTooOld { .. }

@@ -222,6 +222,7 @@ impl Access {
         }
         match request {
             Request::ListKeys(keys) => self.require_prefix(&keys.prefix),
+            Request::Changes(changes) => self.require_prefix(&changes.prefix),
             other => self.require_prefix(other.key().expect("all but a listing have a key").as_bytes()),
         }
     }

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
-use sloop_wire::message::{ClientResponse, Outcome, Reply, ServerError, Sibling};
+use sloop_wire::message::{ChangedKeys, ClientResponse, Outcome, Page, Reply, ServerError, Sibling};
 
 use super::inbound::{Connection, RequestTag};
 
@@ -61,7 +61,9 @@ impl Batch {
 /// Returns the total size of the keys in a page of a listing, in bytes, or 0 for any other outcome.
 pub fn key_bytes(outcome: &Outcome) -> usize {
     match outcome {
-        Ok(Reply::Keys(page)) => page.keys.iter().map(|key| key.as_bytes().len()).sum(),
+        Ok(Reply::Keys(Page { keys, .. }) | Reply::Changes(ChangedKeys { keys, .. })) => {
+            keys.iter().map(|key| key.as_bytes().len()).sum()
+        }
         _ => 0,
     }
 }
@@ -75,6 +77,6 @@ pub fn value_bytes(outcome: &Outcome) -> usize {
         }
         Ok(Reply::Group(outcomes)) => outcomes.iter().map(value_bytes).sum(),
         Ok(Reply::Edit(edit)) => edit.previous.as_ref().map_or(0, |value| value.len()),
-        Ok(Reply::Write(_) | Reply::Keys(_)) | Err(_) => 0,
+        Ok(Reply::Write(_) | Reply::Keys(_) | Reply::Changes(_)) | Err(_) => 0,
     }
 }

@@ -71,6 +71,10 @@ pub fn value_bytes(response: &PeerResponse) -> usize {
         PeerResponse::Page(page) => page.entries.iter().map(|(_, versions)| versions.bytes()).sum(),
         PeerResponse::Acceptors(_) | PeerResponse::PerReplica(_) => 0,
         PeerResponse::Pulled(page) => page.entries.bytes(),
+        PeerResponse::Changes { page, .. } => {
+            let blocks = page.iter().flat_map(|page| &page.blocks);
+            blocks.flat_map(|block| &block.keys).map(|key| key.as_bytes().len()).sum()
+        }
         PeerResponse::Versions(versions) | PeerResponse::Promise { register: versions, .. } => {
             versions.as_ref().map_or(0, |versions| versions.bytes())
         }

@@ -66,6 +66,8 @@ pub struct NodeConfig {
     /// Whether requests avoid late replicas. Only experiments turn this off.
     pub avoids_slow_nodes: bool,
     pub tombstone_grace: Duration,
+    /// How long the change log keeps changes, or `None` to keep no log.
+    pub change_retention: Option<Duration>,
 }
 
 #[cfg(any(test, feature = "test-util"))]
@@ -94,6 +96,7 @@ impl NodeConfig {
             hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
             avoids_slow_nodes: true,
             tombstone_grace: limits::TOMBSTONE_GRACE,
+            change_retention: None,
         }
     }
 }

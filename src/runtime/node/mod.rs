@@ -14,6 +14,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
+use std::thread::JoinHandle;
 
 use sloop_lsm::{Lsm, LsmStats};
 use sloop_replication::ids::LogId;
@@ -31,6 +32,7 @@ use self::memory::MemoryBudget;
 use self::recovery::{Recovered, open};
 use crate::clock::Clock;
 use crate::data_dir::{DataDir, NodeIdentity};
+use crate::disk_threads::change_log::ChangeLogHandle;
 use crate::disk_threads::compaction::{Compactor, CompactorConfig};
 use crate::disk_threads::io_thread::{IoContext, IoJob, IoThreads};
 use crate::disk_threads::maintenance::{Maintenance, MaintenanceConfig};
@@ -66,6 +68,7 @@ pub struct Node {
     io_threads: Vec<IoThreads>,
     pub maintenance: Maintenance,
     compactor: Compactor,
+    change_log: Option<(ChangeLogHandle, JoinHandle<()>)>,
     _monitor: DirectoryMonitor,
     pub dial_requests: flume::Receiver<DialRequest>,
     pub notices: flume::Receiver<Notice>,
@@ -79,7 +82,7 @@ impl Node {
     pub fn start(config: &NodeConfig, metrics: impl Fn(CoreId) -> WorkerMetrics) -> Result<Node, StartError> {
         let clock = Clock::start();
         let memory = MemoryBudget::divide_among_workers(config.memory, config.cores)?;
-        let Recovered { data_dir, lsm, corruption, mut metadata, ring, actors, spares, last_segment } =
+        let Recovered { data_dir, lsm, corruption, mut metadata, ring, actors, spares, last_segment, change_log } =
             open(config, &memory)?;
         let identity = &data_dir.identity;
         let cores = ShardMap { count: config.cores, salt: identity.salt };
@@ -146,6 +149,9 @@ impl Node {
         };
         let compactor = Compactor::start(compactor).map_err(StartError::Thread)?;
         let monitor = DirectoryMonitor::start(&data_dir, Arc::clone(&heartbeats)).map_err(StartError::Thread)?;
+        let change_log = change_log.zip(config.change_retention);
+        let change_log = change_log.map(|(log, retention)| ChangeLogHandle::start(log, retention, clock, lsm.space()));
+        let change_log = change_log.transpose().map_err(StartError::Thread)?;
         let mut node = Node {
             clock,
             lsm,
@@ -162,6 +168,7 @@ impl Node {
             io_threads: Vec::new(),
             maintenance,
             compactor,
+            change_log,
             _monitor: monitor,
             dial_requests,
             notices,
@@ -222,6 +229,7 @@ impl Node {
                 space: node.lsm.space(),
                 activity: Arc::clone(node.lsm.activity()),
                 maintenance: node.maintenance.commands.clone(),
+                change_log: node.change_log(),
                 metrics: metrics(id),
                 tunables: config.tunables.clone(),
                 status: StatusPublisher::new(Arc::clone(&node.status), id),
@@ -252,6 +260,11 @@ impl Node {
         WorkerHandle::new(self.clock, self.ring, self.cores, self.mailboxes.clone())
     }
 
+    /// Returns a handle to the change log, if the node keeps one.
+    pub fn change_log(&self) -> Option<ChangeLogHandle> {
+        self.change_log.as_ref().map(|(handle, _)| handle.clone())
+    }
+
     /// Returns the id of the data directory and the boot count.
     pub fn identity(&self) -> &NodeIdentity {
         &self.data_dir.identity
@@ -264,8 +277,9 @@ impl Node {
     /// Returns a function that reads the node's status. It never blocks, even if the disk hangs.
     pub fn status_reader(&self) -> impl Fn() -> NodeStatus + Send + Sync + use<> {
         let (space, status) = (self.lsm.space(), Arc::clone(&self.status));
+        let change_log = self.change_log();
         move || NodeStatus {
-            disk_bytes: space.store_bytes(),
+            disk_bytes: space.store_bytes() + change_log.as_ref().map_or(0, |log| log.stats().bytes),
             writable_bytes: space.headroom(),
             shortage: space.shortage(),
             transferable_bytes: space.transfer_headroom(),
@@ -314,6 +328,11 @@ impl Node {
         for threads in self.io_threads.drain(..) {
             threads.stop();
         }
+        if let Some((handle, thread)) = self.change_log.take() {
+            handle.stop();
+            // A panic would already have aborted the process.
+            let _ = thread.join();
+        }
         self.compactor.stop();
         self.maintenance.stop();
         if let Some(time) = drain_results.values().filter_map(|result| result.gc_clock).min() {
@@ -353,7 +372,7 @@ impl Node {
         // If the worker has exited, nobody needs the result.
         let on_completion = Box::new(move |completion| drop(inbox.send(WorkerMessage::IoCompleted(completion))));
         let maintenance = self.maintenance.commands.clone();
-        let context = IoContext { core, clock, ring, lsm, maintenance, on_completion };
+        let context = IoContext { core, clock, ring, lsm, maintenance, change_log: self.change_log(), on_completion };
         let threads = IoThreads::start(context, self.cores.count).map_err(StartError::Thread)?;
         let submit_io = threads.submitter();
         self.io_threads.push(threads);

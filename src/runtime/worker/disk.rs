@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use sloop_replication::changes::LogQuery;
+use sloop_replication::ids::ScanId;
 use sloop_replication::io::Input;
 use sloop_store::DiskError;
 use sloop_store::wal::{SpareSegment, WalWrite};
@@ -9,6 +11,7 @@ use sloop_wire::message::ServerError;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::ActorId;
 
+use super::mailbox::WorkerMessage;
 use super::{Worker, WorkerParts};
 use crate::disk_threads::io_thread::{IoCompletion, IoJob};
 use crate::disk_threads::maintenance::MaintenanceCommand;
@@ -27,7 +30,11 @@ impl Worker {
         metrics.wal_batch_records.record(write.records as f64);
         metrics.wal_bytes.increment(write.bytes.len() as u64);
         self.parts.activity.record_write();
+        let changed = self.parts.change_log.as_ref().map(|log| (log, self.parts.driver.changed_keys()));
         self.parts.driver.on_written(write);
+        if let Some((log, commit)) = changed {
+            log.append(commit);
+        }
         self.drain_inputs();
         self.start_flush();
         self.request_segment();
@@ -95,6 +102,7 @@ impl Worker {
                 }
             }
             IoCompletion::Scanned { id, page } => self.feed_shard(Input::Scanned { scan: id, page }),
+            IoCompletion::ChangeLogRead { id, page } => self.feed_shard(Input::ChangeLogRead { id, page: Some(page) }),
             IoCompletion::QueueRead { partition, page } => self.feed_shard(Input::QueueRead { partition, page }),
             IoCompletion::Flushed { outcome, elapsed } => self.on_flushed(outcome, elapsed),
         }
@@ -161,6 +169,17 @@ impl Worker {
         }
         self.request_segment();
         self.wal_signal.raise();
+    }
+
+    pub(super) fn read_change_log(&mut self, id: ScanId, query: LogQuery) {
+        let Some(log) = &self.parts.change_log else {
+            return self.parts.driver.queue(Input::ChangeLogRead { id, page: None });
+        };
+        let inbox = self.parts.inboxes[self.parts.id.index()].clone();
+        log.read(query, move |page| {
+            // If the worker has exited, nobody needs the result.
+            let _ = inbox.send(WorkerMessage::IoCompleted(IoCompletion::ChangeLogRead { id, page: Box::new(page) }));
+        });
     }
 
     pub(super) fn submit_io(&mut self, job: IoJob) {

@@ -35,6 +35,7 @@ use self::request_log::RequestLog;
 use self::resident::ResidentMemory;
 use crate::clock::{Clock, thread_cpu_time};
 use crate::data_dir::ShutdownState;
+use crate::disk_threads::change_log::ChangeLogHandle;
 use crate::disk_threads::io_thread::IoJob;
 use crate::disk_threads::maintenance::MaintenanceCommand;
 use crate::entropy;
@@ -79,6 +80,8 @@ pub struct WorkerParts {
     /// Tells how far compaction is behind.
     pub activity: Arc<Activity>,
     pub maintenance: flume::Sender<MaintenanceCommand>,
+    /// The change log, if the node keeps one.
+    pub change_log: Option<ChangeLogHandle>,
     pub metrics: WorkerMetrics,
     pub tunables: watch::Receiver<Tunables>,
     /// Where the worker publishes its key counts and repair progress.
@@ -413,6 +416,7 @@ impl Worker {
                 }
             }
             Effect::ReadQueue(range) => self.submit_io(IoJob::ReadQueue(self.parts.driver.engine.read_queue(range))),
+            Effect::ReadChangeLog { id, query } => self.read_change_log(id, query),
             Effect::SaveClock { time, flush } => self.parts.driver.engine.save_clock(time, flush),
             Effect::StepCompleted { layout: layout_id, step } => {
                 // If the channel is full, the shard repeats this later.

@@ -201,7 +201,7 @@ impl Worker {
         if !self.try_charge(id, tenant, &request) {
             return self.refuse(id, Refusal::RequestMemory);
         }
-        if matches!(request, Request::ListKeys(_)) {
+        if matches!(request, Request::ListKeys(_) | Request::Changes(_)) {
             return self.enqueue_page(id, tenant, request, arrival);
         }
         self.requests.mark_withdrawable(id, &request, self.parts.id, tenant);
@@ -337,7 +337,7 @@ fn value_bytes(response: &ClientResponse) -> usize {
 /// always sent.
 fn without_values(response: &ClientResponse) -> ClientResponse {
     let shed = |outcome: &Outcome| match outcome {
-        Ok(Reply::Read(_) | Reply::Siblings(_) | Reply::Keys(_)) => {
+        Ok(Reply::Read(_) | Reply::Siblings(_) | Reply::Keys(_) | Reply::Changes(_)) => {
             Err(ServerError::overloaded(Refusal::ResponseMemory))
         }
         other => other.clone(),

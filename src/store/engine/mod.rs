@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use sloop_replication::causality::VersionSet;
 use sloop_replication::causality::deletion::QueueRange;
-use sloop_replication::ids::Lsn;
+use sloop_replication::ids::{LogId, Lsn};
 use sloop_replication::io::ingest::Ingest;
 use sloop_replication::io::scan::Scanner;
 use sloop_replication::io::store::{AdmissionError, LocalStore};
@@ -323,6 +323,11 @@ impl Engine {
             }
         }
         through
+    }
+
+    /// Returns the WAL's id and the records of the group commit in flight.
+    pub fn writing(&self) -> (LogId, &[Append]) {
+        (self.config.log.id, self.log.writing())
     }
 
     /// Fails a group commit and all queued records. The WAL is never written again, but durable data remains readable

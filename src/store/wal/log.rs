@@ -175,6 +175,11 @@ impl Wal {
         (in_flight.appends, self.durable_lsn)
     }
 
+    /// Returns the records of the write in flight.
+    pub fn writing(&self) -> &[Append] {
+        self.in_flight.as_ref().map_or(&[], |in_flight| &in_flight.appends)
+    }
+
     /// Fails the write in flight and all queued records. The WAL is never written again.
     ///
     /// Retrying would be unsafe: after a failed fsync the kernel drops the dirty pages, and the next fsync reports

@@ -16,6 +16,7 @@ use sloop_wire::types::{Instant, Key, OperationId, Value};
 use crate::assumptions;
 use crate::call::{RECONNECT_DELAY, decode_reply, on_reply, send_to_node};
 use crate::cluster::Env;
+use crate::consumer::Consumer;
 use crate::coverage::CoveragePoint;
 use crate::event::{CallId, ClientEvent, CoreEvent, Event, NodeIndex};
 use crate::lister::Lister;
@@ -41,6 +42,8 @@ pub(super) struct Clients {
     clients: Vec<Client>,
     /// A client that only lists keys. Its client index comes after those of all other clients.
     lister: Option<Lister>,
+    /// The consumer of the change feed.
+    pub consumer: Option<Consumer>,
     /// Number of requests that the clients may still start.
     remaining_calls: u64,
     /// Whether clients sometimes hang up, or all fall silent for a while.
@@ -87,6 +90,9 @@ impl Clients {
         Clients {
             clients: (0..clients).map(|_| Client::default()).collect(),
             lister,
+            consumer: config
+                .change_retention
+                .map(|_| Consumer::new(config.consumer(), SimRng::new(!rng.clone().next_u64()))),
             remaining_calls: 0,
             are_erratic: false,
             idle_until: Instant(0),
@@ -101,6 +107,9 @@ impl Clients {
     /// Starts the clients with a budget of `calls` requests.
     pub(super) fn start(&mut self, calls: u64, env: &mut Env) {
         self.remaining_calls = calls;
+        if let Some(consumer) = &mut self.consumer {
+            consumer.wake(env);
+        }
         let waiting = self.clients.iter().map(|client| client.pending.is_some());
         let waiting = waiting.chain(self.lister.iter().map(|lister| lister.pending.is_some()));
         for (client, _) in waiting.enumerate().filter(|(_, is_waiting)| !is_waiting) {
@@ -111,7 +120,10 @@ impl Clients {
     /// Whether all requests have been sent and have finished.
     pub(super) fn are_done(&self) -> bool {
         let is_waiting = self.clients.iter().any(|client| client.pending.is_some());
-        self.remaining_calls == 0 && !is_waiting && self.lister.as_ref().is_none_or(|lister| lister.pending.is_none())
+        self.remaining_calls == 0
+            && !is_waiting
+            && self.lister.as_ref().is_none_or(|lister| lister.pending.is_none())
+            && self.consumer.as_ref().is_none_or(Consumer::is_done)
     }
 
     pub(super) fn is_waiting(&self, client: usize) -> bool {
@@ -200,6 +212,13 @@ impl Clients {
     }
 
     pub(super) fn on_event(&mut self, client: usize, event: ClientEvent, env: &mut Env) {
+        if let Some(consumer) = self.consumer.as_mut().filter(|consumer| consumer.client == client) {
+            return match event {
+                ClientEvent::Next => consumer.start_request(self.remaining_calls > 0, env),
+                ClientEvent::Reply(number, frame) => consumer.finish_request(number, decode_reply(frame), env),
+                ClientEvent::Timeout(number) => consumer.finish_request(number, Err(CoveragePoint::TimedOut), env),
+            };
+        }
         let (number, outcome) = match event {
             ClientEvent::Next if self.remaining_calls == 0 => return,
             ClientEvent::Next if env.now < self.idle_until => {

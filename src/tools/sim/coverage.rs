@@ -125,6 +125,7 @@ points! {
         EditDeclined "edit declined",
         Deduplicated "deduplicated",
         Listed "listed",
+        CursorExpired "cursor expired",
     }
     Checked {
         CheckedOperation "operation with a known outcome",
@@ -133,6 +134,8 @@ points! {
         CheckedProgram "request with a program",
         CheckedVote "vote of an acceptor",
         CheckedLiveness "request that had to succeed",
+        CheckedChangePage "complete page of changes",
+        CheckedCopiedKey "key compared with a consumer's copy",
         CheckedRoundTrips "linearizable request without faults",
     }
     PeerRequest {
@@ -277,7 +280,7 @@ impl Coverage {
             PeerRequest::Confirm(_) => CoveragePoint::RequestConfirm,
             PeerRequest::QuorumRead(_) => CoveragePoint::RequestQuorumRead,
             PeerRequest::Ping(_) => CoveragePoint::RequestPing,
-            PeerRequest::List(_) => CoveragePoint::RequestList,
+            PeerRequest::List(_) | PeerRequest::Changes(..) => CoveragePoint::RequestList,
             PeerRequest::Gc(gc) => match gc.step {
                 GcStep::Agree(_) => CoveragePoint::RoundAgree,
                 GcStep::Drain => CoveragePoint::RoundDrain,
@@ -324,7 +327,8 @@ impl Coverage {
                 1 => CoveragePoint::Found,
                 _ => CoveragePoint::Siblings,
             },
-            Ok(Reply::Keys(_)) => CoveragePoint::Listed,
+            Ok(Reply::Keys(_) | Reply::Changes(_)) => CoveragePoint::Listed,
+            Err(ServerError::CursorExpired) => CoveragePoint::CursorExpired,
             Ok(Reply::Write(written)) if written.deduplicated => CoveragePoint::Deduplicated,
             Ok(Reply::Write(written)) if written.quorum.fallbacks > 0 => CoveragePoint::WithFallbacks,
             Ok(Reply::Edit(edited)) if edited.deduplicated => CoveragePoint::Deduplicated,

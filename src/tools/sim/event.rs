@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sloop_replication::causality::deletion::QueuePage;
+use sloop_replication::changes::LogQuery;
 use sloop_replication::ids::{PeerRequestId, ScanId, TicketId};
 use sloop_replication::io::Scan;
 use sloop_replication::membership::{AdminCommand, CommandId, ExchangeId, Transport};
@@ -85,6 +86,8 @@ pub(super) enum CoreEvent {
     QueueRead(Box<QueueRead>),
     /// The result of such a read reaches the shard late.
     QueuePage(Partition, Box<QueuePage>),
+    /// A read of the change log runs.
+    ChangeLogRead(ScanId, Box<LogQuery>),
     View(Arc<View>),
     /// A connection to a peer is ready.
     PeerConnected(NodeId),

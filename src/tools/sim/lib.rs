@@ -44,6 +44,7 @@ mod cluster;
 mod registers;
 mod call;
 mod lister;
+mod consumer;
 mod clients;
 mod operator;
 mod faults;

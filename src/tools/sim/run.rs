@@ -74,6 +74,10 @@ const RESTORE_TIME: Duration = Duration::from_millis(200);
 /// Time after the grace period for which clients go on racing the collection of what a round of faults has left.
 const RACE_TIME: Duration = Duration::from_secs(1);
 
+/// The settings of `change_retention` that a run chooses from. A consumer that pauses falls behind the short one.
+const CHANGE_RETENTIONS: [Option<Duration>; 6] =
+    [None, None, None, Some(Duration::from_secs(3)), Some(Duration::MAX), Some(Duration::MAX)];
+
 /// The inputs of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -116,7 +120,9 @@ impl Report {
 /// Runs one simulation. A panic is reported as a violation.
 pub fn run(options: Options) -> Report {
     let Options { mut rng, scenario, traced } = options;
-    let config = RunConfig::draw(scenario, &mut rng);
+    let mut config = RunConfig::draw(scenario, &mut rng);
+    // A consumer's gets repair keys, which would hide other bugs if every run had one.
+    config.change_retention = SimRng::new(rng.clone().next_u64()).pick(&CHANGE_RETENTIONS);
     let trace = if traced { Trace::on() } else { Trace::off() };
     let mut world = World::new(rng, config, trace);
     let started_at = world.cluster.env.now;
@@ -527,6 +533,7 @@ fn quiesce(world: &mut World) -> Result<(), LivenessFailure> {
     wait_for_quiescence(world)?;
     world.clients.finish_retries();
     world.cluster.env.checker.history.timeline.quiescent.insert(Timestamp(world.cluster.env.now.0 - 1));
+    catch_up(world)?;
     read_all(world);
     wait_for_quiescence(world)?;
     world.cluster.losses = 0;
@@ -541,6 +548,18 @@ fn quiesce(world: &mut World) -> Result<(), LivenessFailure> {
     let now = world.cluster.env.now;
     world.cluster.env.checker.on_quiescent(now, &state);
     Ok(())
+}
+
+/// Lets the consumer of the change feed catch up with a quiescent cluster, and compare its copy with the data.
+fn catch_up(world: &mut World) -> Result<(), LivenessFailure> {
+    let Some(consumer) = &mut world.clients.consumer else { return Ok(()) };
+    consumer.catch_up(&mut world.cluster.env);
+    let elapsed = world.wait(QUIESCENCE_TIMEOUT, |world| world.clients.are_done());
+    // Otherwise a power failure could bring back keys that the consumer has seen.
+    for node in &mut world.cluster.nodes {
+        node.store.changes.sync();
+    }
+    require_finished(world, elapsed, || "the change feed does not come to rest".to_owned())
 }
 
 fn wait_for_quiescence(world: &mut World) -> Result<(), LivenessFailure> {

@@ -217,6 +217,8 @@ pub(crate) struct RunConfig {
     /// Memory for the hints of each shard, in bytes.
     pub max_hints_bytes: usize,
     pub tombstone_grace: Duration,
+    /// How long the nodes keep changes. With `None`, they keep no log, and the run has no consumer.
+    pub change_retention: Option<Duration>,
     pub clients: usize,
     /// Maximum think time of a client between requests.
     pub think_time: Duration,
@@ -263,6 +265,11 @@ pub(crate) struct RunConfig {
 }
 
 impl RunConfig {
+    /// Returns the client index of the consumer of changes, which follows that of the client that lists keys.
+    pub(crate) fn consumer(&self) -> usize {
+        self.clients + 1
+    }
+
     /// Draws the configuration of a run.
     pub(crate) fn draw(scenario: Scenario, rng: &mut SimRng) -> RunConfig {
         let ms = Duration::from_millis;
@@ -305,6 +312,7 @@ impl RunConfig {
             keeps_hints: !rng.per_mille(250),
             max_hints_bytes: DEFAULT_HINT_BYTES,
             tombstone_grace: ms(rng.pick(&[3_000, 3_000, 10_000, 3_600_000])),
+            change_retention: None,
             clients: 2 + rng.index(8),
             think_time: Duration::from_micros(rng.pick(&[500, 2_000, 8_000])),
             keys: rng.pick(&[2, 4, 12, 60]),

@@ -61,6 +61,7 @@ pub(super) fn request(request: &Request) -> String {
             format!("group {requests}{}{}", operation_id(request), options(group.options))
         }
         Request::Siblings(key) => format!("siblings {key}"),
+        Request::Changes(changes) => format!("changes after {:?}", changes.cursor),
         Request::ListKeys(keys) => {
             let after = keys.after.as_ref().map_or(String::new(), |after| format!(" after {after}"));
             format!("list {:?}{after}{}", keys.partition, options(keys.options))
@@ -145,6 +146,7 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
         PeerRequest::QuorumRead(key) => format!("read {key}"),
         PeerRequest::Withdraw { key, .. } => format!("withdraw {key}"),
         PeerRequest::CountHints { .. } => "count hints".to_owned(),
+        PeerRequest::Changes(_, query) => format!("change log from {:?}", query.from),
         PeerRequest::Ping(_) => "ping".to_owned(),
         PeerRequest::Sending(key) => format!("still sending {key}"),
         PeerRequest::Fetch(fetch) => format!("fetch {}", fetch.key),
@@ -182,6 +184,7 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
         PeerResponse::Wanted(true) => "wanted".to_owned(),
         PeerResponse::Wanted(false) => "already receiving it".to_owned(),
         PeerResponse::Backlog(hints) => format!("{hints} hints left"),
+        PeerResponse::Changes { page, .. } => format!("{page:?}"),
         PeerResponse::Ack => "ack".to_owned(),
         PeerResponse::DigestMatch => "digest matches".to_owned(),
         PeerResponse::Versions(None) => "nothing".to_owned(),

@@ -85,6 +85,18 @@ pub enum ServerError {
          run `sloop cluster finalize-upgrade`"
     )]
     NotFinalized { needed: u16, active: u16 },
+    /// The cursor of a change feed is malformed, or belongs to another cluster or prefix.
+    #[error("{reason}")]
+    InvalidCursor { reason: String },
+    /// The changes since a cursor are no longer known, because a majority of N nodes has lost its part of them.
+    #[error(
+        "the cursor has expired, because it is older than `change_retention`, or several nodes have left or lost their \
+         change logs since: discard the copy, and start again without a cursor"
+    )]
+    CursorExpired,
+    /// A member keeps no change log. `reason` names it.
+    #[error("{reason}")]
+    ChangesDisabled { reason: String },
     /// Too few replicas responded before the deadline. A write may still become visible later.
     #[error("quorum not met: {got} of {needed} required replicas responded before the deadline")]
     QuorumNotMet { needed: u8, got: u8 },

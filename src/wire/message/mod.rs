@@ -1,5 +1,6 @@
 //! Client requests and their responses. [`request`](crate::request) and [`response`](crate::response) encode them.
 
+mod changes;
 mod edit;
 mod error;
 mod group;
@@ -13,6 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+pub use changes::{ChangedKeys, ListChanges};
 pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition, parse_integer};
 pub use error::{ContextError, Precondition, ServerError, VersionLimit, describe_failed_write};
 pub use group::{Group, Watch};
@@ -67,6 +69,8 @@ pub enum Request {
     Siblings(Key),
     /// List one page of the keys of a partition.
     ListKeys(ListKeys),
+    /// List the keys that have changed since a cursor.
+    Changes(ListChanges),
 }
 
 /// Per-request options. Zero selects the cluster's default.
@@ -353,6 +357,8 @@ pub enum Reply {
     Siblings(VersionList),
     /// One page of a listing.
     Keys(Page),
+    /// The result of [`Request::Changes`].
+    Changes(ChangedKeys),
 }
 
 /// The quorum that a request achieved, and the consistency that follows from it.
@@ -606,7 +612,7 @@ impl Reply {
             Reply::Write(written) => Some(&mut written.quorum),
             Reply::Edit(edited) => Some(&mut edited.quorum),
             Reply::Keys(page) => Some(&mut page.quorum),
-            Reply::Siblings(_) | Reply::Group(_) => None,
+            Reply::Siblings(_) | Reply::Group(_) | Reply::Changes(_) => None,
         }
     }
 }
@@ -679,6 +685,9 @@ impl Request {
                 Err(malformed("a delete on condition that the key is absent has no effect: omit the condition"))
             }
             (Request::Group(group), _) => group.validate(),
+            (Request::Changes(changes), _) if changes.options.quorum != 0 => {
+                Err(malformed("a request for changes reads every member, so it cannot have a quorum"))
+            }
             (Request::ListKeys(ListKeys { limit, .. }), _) if !(1..=MAX_PAGE_KEYS).contains(&usize::from(*limit)) => {
                 Err(malformed(format!("the limit of a page must be 1 to {MAX_PAGE_KEYS} keys, not {limit}")))
             }
@@ -686,7 +695,7 @@ impl Request {
         }
     }
 
-    /// Returns the key of the request, or `None` for a listing.
+    /// Returns the key of the request, or `None` for a listing of keys or changes.
     #[inline]
     pub fn key(&self) -> Option<&Key> {
         match self {
@@ -697,7 +706,7 @@ impl Request {
             Request::Edit(edit) => Some(&edit.key),
             Request::Group(group) => Some(&group.key),
             Request::Siblings(key) => Some(key),
-            Request::ListKeys(_) => None,
+            Request::ListKeys(_) | Request::Changes(_) => None,
         }
     }
 
@@ -714,6 +723,7 @@ impl Request {
             | Request::Group(Group { key, .. })
             | Request::Siblings(key) => ring.partition(key),
             Request::ListKeys(keys) => keys.partition,
+            Request::Changes(changes) => changes.partition(ring),
         }
     }
 
@@ -728,6 +738,7 @@ impl Request {
             Request::Edit(edit) => edit.options,
             Request::Group(group) => group.options,
             Request::ListKeys(keys) => keys.options,
+            Request::Changes(changes) => changes.options,
             Request::Siblings(_) => RequestOptions::default(),
         }
     }
@@ -742,6 +753,7 @@ impl Request {
             Request::Edit(edit) => Some(&mut edit.options),
             Request::Group(group) => Some(&mut group.options),
             Request::ListKeys(keys) => Some(&mut keys.options),
+            Request::Changes(changes) => Some(&mut changes.options),
             Request::Siblings(_) => None,
         }
     }
@@ -754,7 +766,7 @@ impl Request {
             Request::Patch(patch) => patch.operation.as_ref(),
             Request::Edit(edit) => edit.operation.as_ref(),
             Request::Group(group) => group.operation.as_ref(),
-            Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) => None,
+            Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) | Request::Changes(_) => None,
         }
     }
 
@@ -766,7 +778,7 @@ impl Request {
             Request::Patch(patch) => Some(&mut patch.operation),
             Request::Edit(edit) => Some(&mut edit.operation),
             Request::Group(group) => Some(&mut group.operation),
-            Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) => None,
+            Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) | Request::Changes(_) => None,
         }
     }
 

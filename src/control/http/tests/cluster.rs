@@ -48,6 +48,8 @@ fn view(mut members: Vec<Member>) -> Arc<View> {
         members,
         clock: ClusterClock::default(),
         cleaned_up: None,
+        cluster: testing::CLUSTER,
+        records: Arc::default(),
     })
 }
 

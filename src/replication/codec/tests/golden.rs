@@ -9,9 +9,9 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use sloop_wire::handshake::{ConnectionKind, Features, HandshakeReply, Limits, SUPPORTED_VERSIONS, Token, Welcome};
 use sloop_wire::message::{
-    Change, ContextError, Delete, Edit, EditError, EditResult, Expiry, Field, FieldChange, Group, ListKeys, NodeInfo,
-    OperationNumber, Page, Patch, PatchTtl, Precondition, RingMap, RingNode, SendTime, SetCondition, TouchCondition,
-    VersionInfo, VersionLimit, VersionList, Watch, WriteResult,
+    Change, ChangedKeys, ContextError, Delete, Edit, EditError, EditResult, Expiry, Field, FieldChange, Group,
+    ListChanges, ListKeys, NodeInfo, OperationNumber, Page, Patch, PatchTtl, Precondition, RingMap, RingNode, SendTime,
+    SetCondition, TouchCondition, VersionInfo, VersionLimit, VersionList, Watch, WriteResult,
 };
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
@@ -22,6 +22,7 @@ use crate::causality::{
     Ballot, CausalHistory, DotRange, Operation, OperationHash, OperationResult, PatchWrite, Register, ReplacedRetry,
     Replacement, Supersedes, Verdict, Version, VersionExtras, VersionSet, Write,
 };
+use crate::changes::{LogBlock, LogPage, LogPosition, LogQuery, SegmentName};
 use crate::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, decode_peer_response, encode_peer_error,
     encode_peer_response,
@@ -319,6 +320,14 @@ fn requests() -> Vec<Sample> {
         single("siblings", Request::Siblings(key("cart:17"))),
         single("keys-first", keys(None)),
         single("keys-next", keys(Some(key("cart:17")))),
+        single(
+            "changes",
+            Request::Changes(ListChanges {
+                prefix: "cart:".into(),
+                cursor: "now".to_owned(),
+                options: RequestOptions::default(),
+            }),
+        ),
         Sample::request("batch", ClientRequest::Batch(vec![get, put(WriteMode::Blind, None)])),
         Sample::request("ping", ClientRequest::Ping),
         Sample::request("info", ClientRequest::Info),
@@ -423,6 +432,16 @@ fn responses() -> Vec<Sample> {
         single("siblings", siblings),
         single("page", page(Some(key("cart:5")))),
         single("page-last", page(None)),
+        single(
+            "changes",
+            Reply::Changes(ChangedKeys {
+                keys: vec![key("cart:17")],
+                cursor: "0.AQ".to_owned(),
+                has_more: true,
+                unresponsive: 1,
+                quorum: 2,
+            }),
+        ),
         Sample::response("batch", ClientResponse::Batch(vec![Ok(absent), Ok(written), Err(ServerError::DiskFull)])),
         Sample::response("pong", ClientResponse::Pong),
         Sample::response("info", ClientResponse::Info(info)),
@@ -482,6 +501,8 @@ fn errors() -> Vec<Sample> {
         ("unreadable", ServerError::Unreadable { reason: "checksum of 0001.sst".to_owned() }),
         ("edit-rejected", EditError::Overflow.into()),
         ("result-lost", ServerError::ResultLost),
+        ("invalid-cursor", ServerError::InvalidCursor { reason: "the cursor is malformed".to_owned() }),
+        ("changes-disabled", ServerError::ChangesDisabled { reason: "set `change_retention`".to_owned() }),
         ("reply-too-large", ServerError::ReplyTooLarge { bytes: 70_000_000, max: 67_108_864 }),
     ];
     let sample = |(name, error)| Sample::response(&format!("error-{name}"), ClientResponse::Single(Err(error)));
@@ -564,6 +585,13 @@ fn peer_requests() -> Vec<Sample> {
         ("withdraw", PeerRequest::Withdraw { key: key("=k"), operation: OperationNumber { writer: 7, number: 9 } }),
         ("ping", PeerRequest::Ping(Partition(5))),
         ("count-hints", PeerRequest::CountHints { partition: Partition(5), target: NodeId(7) }),
+        (
+            "changes",
+            PeerRequest::Changes(
+                Partition(5),
+                Box::new(LogQuery { prefix: "cart:".into(), from: Some(log_position(300)), max_bytes: 4_096 }),
+            ),
+        ),
         ("fetch", fetch(None, None)),
         ("fetch-known", fetch(Some(0x1234), None)),
         ("fetch-operation", fetch(Some(0x1234), Some(operation().hash()))),
@@ -609,6 +637,8 @@ fn peer_responses() -> Vec<Sample> {
         ("per-replica", Ok(PeerResponse::PerReplica(per_replica))),
         ("wanted", Ok(PeerResponse::Wanted(true))),
         ("backlog", Ok(PeerResponse::Backlog(9))),
+        ("changes", Ok(PeerResponse::Changes { generation: 1, page: Some(Box::new(log_page())) })),
+        ("changes-disabled", Ok(PeerResponse::Changes { generation: 1, page: None })),
         ("promise", Ok(PeerResponse::Promise { register: None, time_upper_bound: WallTime(0x1234) })),
         ("outbid", Ok(PeerResponse::Outbid(BALLOT))),
         ("ack", Ok(PeerResponse::Ack)),
@@ -693,6 +723,15 @@ fn stored() -> Vec<Sample> {
         Sample::versions("all", all),
         Sample::versions("register", register.into_versions(7, Some(text("-1")), WallTime(1), None)),
     ]
+}
+
+fn log_position(offset: u64) -> LogPosition {
+    LogPosition { segment: SegmentName { boot: 2, index: 3 }, offset }
+}
+
+fn log_page() -> LogPage {
+    let block = LogBlock { time: WallTime(1_728_000_000_000), end: log_position(340), keys: vec![key("cart:17")] };
+    LogPage { is_lost: true, start: log_position(300), blocks: vec![block], has_more: true }
 }
 
 fn samples() -> Vec<Sample> {

@@ -469,7 +469,7 @@ fn digest_of(request: &Request) -> u64 {
         Request::Group(group) => {
             group.requests.iter().fold(Digest::new(), |all, part| all.add([digest_of(part)])).finish()
         }
-        Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) => 0,
+        Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) | Request::Changes(_) => 0,
     }
 }
 

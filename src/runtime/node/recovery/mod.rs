@@ -14,6 +14,7 @@ use sloop_replication::ids::LogId;
 use sloop_replication::io::{Hint, Unreadable};
 use sloop_replication::limits::MIN_LARGE_SET_BYTES;
 use sloop_replication::merkle::MerkleTrees;
+use sloop_store::changes::ChangeLog;
 use sloop_store::dedup::LoadedDedupEntries;
 use sloop_store::recovery::incremental::{ReplayBatch, ReplaySegment};
 use sloop_store::recovery::{CorruptPartitions, RecoveryConfig};
@@ -26,8 +27,10 @@ use sloop_wire::types::{ActorId, CoreId, Key, NodeId, WallTime};
 use self::corruption::{open_store, read_acceptors, read_merkle_trees, skip_reused_segments, suspend};
 use super::config::{Mismatch, NodeConfig, StartError};
 use super::memory::{FIRST_SEGMENT_BYTES, MAX_SEGMENT_BYTES, MemoryBudget};
+use crate::clock::Clock;
 use crate::data_dir::DataDir;
 use crate::data_dir::corruption::Corruption;
+use crate::disk_threads::change_log::ChangeDir;
 use crate::entropy;
 
 /// The state of a node after recovery.
@@ -46,6 +49,8 @@ pub struct Recovered {
     pub spares: Vec<SpareSegment>,
     /// The highest segment number in use.
     pub last_segment: u32,
+    /// The change log, if the node keeps one.
+    pub change_log: Option<ChangeLog<ChangeDir>>,
 }
 
 /// Opens the data directory, and replays its WALs into the LSM trees.
@@ -76,7 +81,8 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     for id in lsm.incomplete_trees() {
         suspend(&mut corruption, &lsm, lsm.tree_map().partitions_of(*id, ring));
     }
-    wals.flush(flushed, &mut corruption, |segment| {
+    let mut change_log = open_change_log(config, &data_dir, &flushed);
+    wals.flush(flushed, &mut corruption, change_log.as_mut(), |segment| {
         if is_short_of_space && segment.is_sealed {
             scan.spares.retain(|spare| spare.id != segment.segment);
             remove_segment(&data_dir.wal_dir(), segment.segment)?;
@@ -104,7 +110,26 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     lsm.write_flush(&closing)?;
     trim_spares(&data_dir.wal_dir(), &mut scan.spares, config.cores, MAX_SEGMENT_BYTES)?;
     let lsm = lsm.with_reserve(ballast);
-    Ok(Recovered { data_dir, lsm, corruption, metadata, ring, actors, spares: scan.spares, last_segment: scan.last })
+    let SegmentScan { spares, last: last_segment, .. } = scan;
+    Ok(Recovered { data_dir, lsm, corruption, metadata, ring, actors, spares, last_segment, change_log })
+}
+
+/// Opens the change log for the boot that is about to be recorded, or deletes it if the node keeps none.
+fn open_change_log(
+    config: &NodeConfig,
+    data_dir: &DataDir,
+    flushed: &FlushedPositions,
+) -> Option<ChangeLog<ChangeDir>> {
+    let path = data_dir.changes_dir();
+    if config.change_retention.is_some() {
+        let boot = data_dir.identity.boot_count + 1;
+        return Some(ChangeLog::open(ChangeDir::new(path), boot, flushed, Clock::start().now().wall));
+    }
+    if path.exists() {
+        let error = fs::remove_dir_all(&path).err().map(tracing::field::display);
+        tracing::warn!(path = %path.display(), error, "deleting the change log, because `change_retention` is off");
+    }
+    None
 }
 
 /// Finds the WAL segments, and the positions from which they have to be replayed.
@@ -188,6 +213,7 @@ impl WalReplayer<'_> {
         &self,
         mut flushed: FlushedPositions,
         corruption: &mut Corruption,
+        mut change_log: Option<&mut ChangeLog<ChangeDir>>,
         mut on_flushed: impl FnMut(&ReplaySegment) -> Result<(), StartError>,
     ) -> Result<(), StartError> {
         let corrupt = &mut CorruptPartitions {
@@ -200,6 +226,10 @@ impl WalReplayer<'_> {
         let mut can_compact = true;
         for segment in self.segments {
             let replayed = self.replay(segment, &mut flushed)?;
+            if let Some(change_log) = &mut change_log {
+                change_log.recover(&replayed);
+                change_log.sync();
+            }
             for batch in ReplayBatch::split(replayed, &lsm.flushed_positions(), ring, lsm.tree_map(), batch_bytes) {
                 let unreadable = |error: LsmError| Unreadable {
                     reason: error.to_string(),

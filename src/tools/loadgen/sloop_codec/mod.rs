@@ -290,6 +290,9 @@ fn request_error(error: &ServerError) -> RequestError {
         ServerError::LeaseFromFuture { .. } => "lease from the future",
         ServerError::EditRejected(_) => "edit rejected",
         ServerError::NotFinalized { .. } => "upgrade not finalized",
+        ServerError::InvalidCursor { .. } | ServerError::CursorExpired | ServerError::ChangesDisabled { .. } => {
+            "change feed"
+        }
         ServerError::ResultLost => "result lost",
         ServerError::QuorumNotMet { .. } => "quorum not met",
         ServerError::Overloaded { .. } => "overloaded",

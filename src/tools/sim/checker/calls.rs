@@ -59,7 +59,9 @@ pub(super) fn request(request: &Request) -> spec::Request {
             }
         },
         Request::Group(group) => self::request(&group.requests[1]),
-        Request::Get(_) | Request::Patch(_) | Request::Siblings(_) | Request::ListKeys(_) => spec::Request::Get,
+        Request::Get(_) | Request::Patch(_) | Request::Siblings(_) | Request::ListKeys(_) | Request::Changes(_) => {
+            spec::Request::Get
+        }
     }
 }
 

@@ -24,7 +24,7 @@ use self::model::{Model, Proposal, Rank};
 pub(crate) use self::model::{PartitionAccess, RecoveredState, Vote};
 use self::observation::Failure;
 pub use self::observation::Violation;
-pub(crate) use self::observation::{Observation, QuiescentState};
+pub(crate) use self::observation::{FeedEvent, Observation, QuiescentState};
 use crate::assumptions;
 use crate::coverage::Coverage;
 use crate::event::{CallId, NodeIndex};
@@ -92,9 +92,16 @@ impl Checker {
         }
     }
 
+    /// Returns false for the consumer of changes, which keeps asking any node while other requests have to succeed.
+    fn is_in_history(&self, caller: CallId) -> bool {
+        self.model.config.change_retention.is_none() || caller.client != self.model.config.consumer()
+    }
+
     pub(super) fn on_invoked(&mut self, now: Instant, caller: CallId, node: NodeIndex, request: &Request) {
         let call = self.model.start_call(now, node, request);
-        self.history.on_invoked(now, caller, request);
+        if self.is_in_history(caller) {
+            self.history.on_invoked(now, caller, request);
+        }
         self.model.calls.insert(caller, call);
     }
 
@@ -126,7 +133,9 @@ impl Checker {
         let Some(call) = self.model.calls.remove(&caller) else { return };
         let region = self.model.region_of(&call);
         let exchange = Exchange { caller, request: &call.request, region, started_at: call.started_at, outcome };
-        if let Err(Failure { message, key }) = self.history.on_received(now, &exchange) {
+        if self.is_in_history(caller)
+            && let Err(Failure { message, key }) = self.history.on_received(now, &exchange)
+        {
             self.violation.get_or_insert(Violation { invariant: "reply", message, key, at: now });
         }
         if !outcome.is_some_and(is_superseded) {

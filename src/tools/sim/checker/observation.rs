@@ -9,7 +9,7 @@ use sloop_replication::repair::OutOfSync;
 use sloop_replication::ring::View;
 use sloop_replication::shard::Shard;
 use sloop_store::Engine;
-use sloop_wire::message::Outcome;
+use sloop_wire::message::{ChangedKeys, Outcome, ReadResult};
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{CoreId, Instant, Key, NodeId};
 
@@ -72,6 +72,29 @@ pub(crate) enum Observation<'a> {
     },
     /// All faults have ended and the cluster is quiescent.
     Quiescent(&'a QuiescentState),
+    /// Something has happened to the change feed.
+    Feed(FeedEvent<'a>),
+}
+
+/// An event of the change feed. `found` is `None` if the key is unreadable.
+#[derive(Clone, Copy)]
+pub(crate) enum FeedEvent<'a> {
+    /// The consumer receives the page that follows the cursor `from`.
+    Page { page: &'a ChangedKeys, from: &'a str },
+    /// It has read a key of a page.
+    Read { key: &'a Key, started_at: Instant, found: Option<&'a ReadResult> },
+    /// It has read all keys of a complete page.
+    Complete { requested_at: Instant },
+    /// It has received an empty complete page from a quiescent cluster.
+    CaughtUp { requested_at: Instant },
+    /// It has then read a key again.
+    Audited { key: &'a Key, found: Option<&'a ReadResult> },
+    /// Its cursor has expired.
+    Expired,
+    /// A node reports that its log lacks keys. `has_fault` says whether a fault or the retention explains that.
+    LogLost { node: NodeIndex, has_fault: bool },
+    /// A node stores a key in bulk, without logging it.
+    Ingested { node: NodeIndex, key: &'a Key },
 }
 
 impl Observation<'_> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use sloop_replication::causality::VersionSet;
 use sloop_replication::io::{LoadMode, Scan, ScanPage, Unreadable};
+use sloop_store::changes::{ChangeLog, SimFiles};
 use sloop_store::recovery::incremental::ReplayBatch;
 use sloop_store::recovery::{CorruptPartitions, RecoveryConfig};
 use sloop_store::sim_disk::{Rng, SimDisk, SimLsm};
@@ -30,6 +31,9 @@ pub(crate) struct SimStorage {
     /// The WAL segments.
     pub wal: SimDisk,
     pub lsm: SimLsm,
+    pub changes: ChangeLog<SimFiles>,
+    /// Whether a fault has ever hit the change log.
+    pub has_change_log_fault: bool,
     /// Whether segment allocations and flushes fail for lack of space.
     pub is_full: bool,
     /// Additional latency of each fsync.
@@ -72,7 +76,7 @@ impl SimStorage {
     /// If the disk is corrupt.
     pub(crate) fn recover(&mut self, start: u64, env: &mut Env) -> Result<(), String> {
         let mut rng = Rng::new(env.rng.next_u64());
-        while !self.flush_logs(&mut rng, env)? {
+        while !self.flush_logs(start, &mut rng, env)? {
             env.coverage.hit(CoveragePoint::RecoveryInterrupted);
         }
         let mut closing = Flush::default();
@@ -83,13 +87,18 @@ impl SimStorage {
     }
 
     /// Flushes the records of all open WALs. Returns false if the power has failed.
-    fn flush_logs(&mut self, rng: &mut Rng, env: &mut Env) -> Result<bool, String> {
+    fn flush_logs(&mut self, start: u64, rng: &mut Rng, env: &mut Env) -> Result<bool, String> {
         let (ring, flushed) = (env.ring(), self.lsm.flushed_positions());
         let replayed = replay(&self.wal.files(), &flushed).map_err(|error| error.to_string())?;
         let mut ends = flushed.clone();
         replayed.advance(&mut ends);
         check_log_ends(&ends).map_err(|error| error.to_string())?;
         env.coverage.record_replay(&replayed, &flushed);
+        if env.config.change_retention.is_some() {
+            self.changes = ChangeLog::open(self.change_log().take_files(), start, &flushed, env.true_time());
+            self.changes.recover(&replayed);
+            self.changes.sync();
+        }
         for batch in ReplayBatch::split(replayed, &flushed, ring, self.lsm.tree_map(), REPLAY_BATCH_BYTES) {
             let trees = self.lsm.merkle_trees();
             let versions = |key: &Key| self.lsm.get(&PartitionKey::of(ring, key));
@@ -104,6 +113,13 @@ impl SimStorage {
             self.lsm.finish_flushes();
         }
         Ok(true)
+    }
+
+    /// Makes writes to the change log fail while the disk is full.
+    pub(crate) fn change_log(&mut self) -> &mut ChangeLog<SimFiles> {
+        self.changes.files.is_failing = self.is_full;
+        self.has_change_log_fault |= self.is_full;
+        &mut self.changes
     }
 
     /// Starts allocating a segment. Returns `None` if the disk is full.
@@ -155,6 +171,7 @@ impl SimStorage {
     /// Simulates a power failure: only some of the writes in flight survive.
     pub(crate) fn crash(&mut self, env: &mut Env) {
         self.wal.crash(env.rng.inner());
+        self.changes.files.crash(|unsynced| env.rng.index(unsynced + 1));
         self.lsm.crash(env.rng.inner());
     }
 

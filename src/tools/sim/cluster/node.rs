@@ -163,6 +163,7 @@ impl SimNode {
     /// Overwrites the disk with an image taken while the last process was running. That process must have exited.
     pub(crate) fn restore(&mut self, image: DiskImage, env: &mut Env) {
         self.store = image.store;
+        self.store.has_change_log_fault = true;
         self.persisted = Some(image.persisted);
         env.checker.model.lose_disk(env.now, self.index);
         env.checker.model.nodes[self.index].is_restored = true;

@@ -101,6 +101,7 @@ fn is_same_request(left: &Request, right: &Request) -> bool {
         (Request::ListKeys(left), Request::ListKeys(right)) => {
             (left.partition, &left.after) == (right.partition, &right.after)
         }
+        (Request::ListKeys(_), Request::Changes(_)) => true,
         _ => false,
     }
 }

@@ -117,6 +117,7 @@ pub(super) fn append_merge(merged: &Arc<VersionSet>, incoming: &Arc<VersionSet>)
 
 pub(super) fn append_of(key: Key, merged: &Arc<VersionSet>, incoming: &Arc<VersionSet>) -> Append {
     let mutation = Mutation::Merge {
+        is_transfer: false,
         merged: Arc::clone(merged),
         incoming: Arc::clone(incoming),
         replaced: SmallVec::new(),

@@ -11,6 +11,7 @@ mod holders;
 mod unique_dot;
 mod quorum_overlap;
 mod listing;
+mod changes;
 mod staleness;
 mod first_reads;
 mod repairs;
@@ -88,6 +89,7 @@ pub(super) fn all() -> Invariants {
         ("unique_dot", Ordinary, Box::new(unique_dot::UniqueDot::default())),
         ("quorum_overlap", Ordinary, Box::new(quorum_overlap::observe)),
         ("listing", All, Box::new(listing::observe)),
+        ("change_feed", All, Box::new(changes::Changes::default())),
         ("staleness", Ordinary, Box::new(staleness::observe)),
         ("session", Ordinary, Box::new(staleness::session)),
         ("first_reads", Ordinary, Box::new(first_reads::FirstReads::default())),

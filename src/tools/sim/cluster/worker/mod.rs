@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use sloop_replication::admission::MIN_WINDOW;
 use sloop_replication::admission::queueing_delay::QueueingDelay;
+use sloop_replication::changes::LogQuery;
 use sloop_replication::codec::peer;
 use sloop_replication::ids::{PeerRequestId, RequestId, ScanId, TicketId};
 use sloop_replication::io::arrival::Arrival;
@@ -33,7 +34,7 @@ use sloop_wire::types::{ActorId, Instant, NodeId};
 
 use super::disk::SimStorage;
 use super::env::{Env, Slowdown};
-use crate::checker::{Observation, PartitionAccess, Vote};
+use crate::checker::{FeedEvent, Observation, PartitionAccess, Vote};
 use crate::coverage::CoveragePoint;
 use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, MembersEvent, ReplyTo, WorldEvent};
 use crate::trace_format;
@@ -116,7 +117,12 @@ impl SimWorker {
 
     pub(super) fn on_event(&mut self, event: CoreEvent, store: &mut SimStorage, env: &mut Env) {
         match event {
-            CoreEvent::Tick(number) => self.on_tick(number, env),
+            CoreEvent::Tick(number) => {
+                if let Some(retention) = env.config.change_retention {
+                    store.change_log().maintain(env.clocks(self.addr.node).wall, retention, u64::MAX);
+                }
+                self.on_tick(number, env);
+            }
             CoreEvent::Timers(due) if self.timer == Some(due) => {
                 self.timer = None;
                 self.feed(Input::Timers, env);
@@ -154,6 +160,7 @@ impl SimWorker {
             }
             CoreEvent::Scanned(id, scan, unflushed) => self.on_scanned(id, *scan, unflushed, store, env),
             CoreEvent::QueueRead(read) => self.on_queue_read(*read, store, env),
+            CoreEvent::ChangeLogRead(id, query) => self.on_change_log_read(id, *query, store, env),
             CoreEvent::QueuePage(partition, page) => self.feed(Input::QueueRead { partition, page: Ok(*page) }, env),
             CoreEvent::View(view) => {
                 let is_first = self.driver.shard.view().epoch == 0;
@@ -332,7 +339,11 @@ impl SimWorker {
         store.wal.sync_segment(write.segment);
         store.has_appended = true;
         self.last_durable_segment = Some(write.segment);
+        let commit = env.config.change_retention.map(|_| self.driver.changed_keys());
         self.driver.on_written(write);
+        if let Some(commit) = commit {
+            store.changes.append(&commit);
+        }
         let through = self.driver.engine.durable_lsn();
         while let Some(append) = self.unsynced.pop_front_if(|append| append.lsn <= through) {
             self.record_durable(&append, env);
@@ -387,6 +398,19 @@ impl SimWorker {
             self.start_rebuild(partition, store, env);
         }
         self.feed(Input::Scanned { scan: id, page }, env);
+    }
+
+    /// Reads the change log, sometimes only one block of it, as if the consumer were far behind.
+    fn on_change_log_read(&mut self, id: ScanId, mut query: LogQuery, store: &mut SimStorage, env: &mut Env) {
+        if env.rng.per_mille(300) {
+            query.max_bytes = 0;
+        }
+        let page = store.change_log().read(&query);
+        if page.is_lost {
+            let has_fault = store.has_change_log_fault || env.config.change_retention < Some(Duration::MAX);
+            env.checker.observe(env.now, &Observation::Feed(FeedEvent::LogLost { node: self.addr.node, has_fault }));
+        }
+        self.feed(Input::ChangeLogRead { id, page: Some(Box::new(page)) }, env);
     }
 
     fn on_queue_read(&mut self, read: QueueRead, store: &SimStorage, env: &mut Env) {
@@ -449,6 +473,10 @@ impl SimWorker {
                 let latency = env.config.read_time(&mut env.rng);
                 env.schedule(latency, Event::Core(self.addr, CoreEvent::QueueRead(read)));
             }
+            Effect::ReadChangeLog { id, query } => {
+                let latency = env.config.read_time(&mut env.rng);
+                env.schedule(latency, Event::Core(self.addr, CoreEvent::ChangeLogRead(id, Box::new(query))));
+            }
             Effect::SaveClock { time, flush } => self.driver.engine.save_clock(time, flush),
             Effect::StepCompleted { layout: layout_id, step } => {
                 env.coverage.record_change_step(step);
@@ -463,7 +491,13 @@ impl SimWorker {
             Effect::Lags(lags) => self.notify_members(MembersEvent::Lags(self.addr.core, lags), env),
             Effect::Append(append) => {
                 self.record_time(env);
+                let is_ingest =
+                    matches!(append.mutation, Mutation::Ingest(_) | Mutation::Merge { is_transfer: true, .. });
                 for append in split_by_key(&append) {
+                    if is_ingest {
+                        let event = FeedEvent::Ingested { node: self.addr.node, key: &append.key };
+                        env.checker.observe(env.now, &Observation::Feed(event));
+                    }
                     env.checker.on_append(env.now, self.addr.node, self.driver.shard.view(), &append);
                     self.unsynced.push_back(append);
                 }
@@ -583,6 +617,7 @@ impl SimWorker {
         if !self.is_flushing
             && let Some(flush) = self.driver.engine.next_flush(self.instant(env))
         {
+            store.change_log().sync();
             store.lsm.start_flush(flush);
             self.is_flushing = true;
             let latency = env.config.flush_time(&mut env.rng);

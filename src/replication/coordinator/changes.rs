@@ -1,0 +1,302 @@
+//! The coordinator of a request for changes (docs/internals/changes.md).
+//!
+//! It asks every member for the next keys in its change log, and returns their union. The consumer then gets those keys
+//! from a majority. Each replica logs a write once it is readable there, so the gets that follow the last majority of
+//! these reports all see it. A minority of the logs may therefore be *lost*, and the cursor counts those that are.
+//!
+//! A cursor that starts with the existing keys first takes the ends of the logs, and then lists one page per request.
+
+use std::collections::BTreeMap;
+
+use sloop_wire::message::{ChangedKeys, ListChanges, ListKeys, Outcome, Reply, Request, RequestOptions, ServerError};
+use sloop_wire::pager::Cursor;
+use sloop_wire::request::MAX_PAGE_LIMIT;
+use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::CHANGE_READ_TIMEOUT;
+use sloop_wire::types::{Key, NodeId};
+
+use super::context::{Progress, RequestContext};
+use crate::changes::{ChangeCursor, LogPage, LogPosition, LogQuery, MemberPosition, ReadState};
+use crate::ids::ClusterVersion;
+use crate::peer::{PeerRequest, PeerResponse, PeerResult};
+use crate::quorum::Quorums;
+use crate::ring::{Standing, View};
+use crate::state::ShardState;
+use crate::state::continuations::{LogReader, RequestRpc};
+use crate::state::verdict::Verdict;
+
+/// The size of the keys that a request reads from all logs together, in bytes: about 4,000 short keys. The core serves
+/// nothing else while it merges them.
+const PAGE_BYTES: u32 = 96 * 1024;
+
+/// A request for one page of a change feed.
+#[derive(Debug)]
+pub(super) struct ChangePage {
+    request: ListChanges,
+    cursor: ChangeCursor,
+    /// The members that have been asked and have not responded, each with whether it is worth waiting for.
+    in_flight: BTreeMap<NodeId, bool>,
+    pages: BTreeMap<NodeId, LogPage>,
+}
+
+impl ChangePage {
+    /// Checks the request, and decodes its cursor.
+    pub(super) fn new(state: &ShardState, request: ListChanges) -> Result<ChangePage, ServerError> {
+        let view = &*state.view;
+        if view.epoch == 0 {
+            return Err(ServerError::QuorumNotMet { needed: 1, got: 0 });
+        }
+        if view.version < ClusterVersion::FOURTH {
+            return Err(ServerError::NotFinalized { needed: ClusterVersion::FOURTH.0, active: view.version.0 });
+        }
+        let mut cursor = if is_first_page(&request) {
+            new_cursor(view)
+        } else {
+            ChangeCursor::decode(&request.cursor, view.cluster, &request.prefix)?
+        };
+        update_members(&mut cursor, view);
+        Ok(ChangePage { request, cursor, in_flight: BTreeMap::new(), pages: BTreeMap::new() })
+    }
+
+    /// Lists the next existing keys, or else asks the members for their logs.
+    pub(super) fn start(&mut self, cx: &mut RequestContext) -> Progress {
+        if let Some((partition, after)) = self.cursor.listing.clone() {
+            let quorum = read_quorum(cx.state.quorums);
+            let options = RequestOptions { quorum, strict: true, ..self.request.options };
+            let prefix = self.request.prefix.clone();
+            cx.start(Request::ListKeys(ListKeys { partition, prefix, after, limit: MAX_PAGE_LIMIT, options }));
+            return Progress::Pending;
+        }
+        let partition = self.request.partition(cx.state.ring);
+        let max_bytes = PAGE_BYTES / self.open_logs().max(1) as u32;
+        for (&node, member) in &self.cursor.members {
+            let from = match member.state {
+                ReadState::Unknown => None,
+                ReadState::At(position) => Some(position),
+                ReadState::Finished => continue,
+            };
+            let query = LogQuery { prefix: self.request.prefix.clone(), from, max_bytes };
+            let verdict = cx.state.verdict(partition, node);
+            if node == cx.state.view.me {
+                let reader = LogReader::Coordinator(cx.requester());
+                if !cx.state.read_change_log(reader, query) {
+                    continue;
+                }
+            } else if verdict < Verdict::Down {
+                cx.send(node, partition, PeerRequest::Changes(partition, Box::new(query)), RequestRpc::Changes);
+            } else {
+                continue;
+            }
+            self.in_flight.insert(node, verdict == Verdict::Healthy);
+        }
+        let network_time = self.in_flight.keys().map(|node| cx.state.network_time(*node)).max();
+        cx.set_timer(CHANGE_READ_TIMEOUT + network_time.unwrap_or_default());
+        self.reply_if_ready(cx)
+    }
+
+    /// Replies with a page of the existing keys.
+    pub(super) fn on_listed(&mut self, cx: &mut RequestContext, outcome: Outcome) -> Progress {
+        let outcome = outcome.and_then(|reply| {
+            let (Reply::Keys(page), Some((partition, _))) = (reply, self.cursor.listing.take()) else {
+                return Err(self.error());
+            };
+            let next_partition = || Cursor::start(cx.state.ring, &self.request.prefix).skip_to(partition.0 + 1);
+            self.cursor.listing = match page.next {
+                Some(after) => Some((partition, Some(after))),
+                None => next_partition().partition().map(|partition| (partition, None)),
+            };
+            Ok(self.to_reply(cx.state, page.keys, true, 0))
+        });
+        cx.reply(outcome);
+        Progress::Done
+    }
+
+    /// Records a member's response, or the failure of its RPC.
+    pub(super) fn on_response(&mut self, cx: &mut RequestContext, from: NodeId, response: PeerResult) -> Progress {
+        self.in_flight.remove(&from);
+        match response {
+            Ok(PeerResponse::Changes { page: None, .. }) => {
+                let node = cx.state.view.node_name(from);
+                let reason = format!(
+                    "node {node} keeps no change log: set `change_retention` on every node, for example to \"48h\", and \
+                     restart them one by one"
+                );
+                cx.reply(Err(ServerError::ChangesDisabled { reason }));
+                return Progress::Done;
+            }
+            // The node may have been replaced, and a position means nothing in another data directory.
+            Ok(PeerResponse::Changes { generation, page: Some(page) })
+                if self.cursor.members.get(&from).is_some_and(|member| member.generation == generation) =>
+            {
+                self.pages.insert(from, *page);
+            }
+            _ => {}
+        }
+        self.reply_if_ready(cx)
+    }
+
+    /// Stops waiting for the slow members.
+    pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
+        for is_awaited in self.in_flight.values_mut() {
+            *is_awaited = false;
+        }
+        self.reply_if_ready(cx)
+    }
+
+    /// Returns the error of a coordinator that reaches too few members, so that the client asks another.
+    pub(super) fn error(&self) -> ServerError {
+        let got = self.pages.len();
+        let narrow = |count| u8::try_from(count).unwrap_or(u8::MAX);
+        ServerError::QuorumNotMet { needed: narrow(self.open_logs().div_ceil(2).max(got + 1)), got: narrow(got) }
+    }
+
+    fn open_logs(&self) -> usize {
+        self.cursor.members.values().filter(|member| member.state != ReadState::Finished).count()
+    }
+
+    fn reply_if_ready(&mut self, cx: &mut RequestContext) -> Progress {
+        if self.in_flight.values().any(|is_awaited| *is_awaited) {
+            return Progress::Pending;
+        }
+        // A new cursor skips to the later ends of the logs that it cannot read now, as if they were lost.
+        let mut can_start = true;
+        if is_first_page(&self.request) {
+            self.cursor.skipped = self.missing_replicas(&cx.state.view);
+            can_start = self.cursor.skipped <= self.cursor.replicas / 2;
+        }
+        if 2 * self.pages.len() >= self.open_logs() && can_start {
+            let outcome = self.merge_pages(cx.state);
+            cx.reply(outcome);
+        } else if self.in_flight.is_empty() {
+            cx.fail_quorum(self.error());
+        } else {
+            return Progress::Pending;
+        }
+        Progress::Done
+    }
+
+    /// Advances the cursor past the members' pages, and returns their keys.
+    fn merge_pages(&mut self, state: &ShardState) -> Outcome {
+        let view = &*state.view;
+        let unresponsive = self.open_logs() - self.pages.len();
+        let too_few_logs = self.error();
+        // All pages end where the earliest full one does, so that the reports of a write share a page.
+        let full_pages = self.pages.values().filter(|page| page.has_more);
+        let cutoff = full_pages.filter_map(|page| Some(page.blocks.last()?.time)).min();
+        let mut keys = Vec::new();
+        let mut has_more = false;
+        for (node, member) in &mut self.cursor.members {
+            let Some(LogPage { is_lost, start, mut blocks, has_more: is_full }) = self.pages.remove(node) else {
+                continue;
+            };
+            let last = blocks.iter().rposition(|block| cutoff.is_none_or(|cutoff| block.time <= cutoff));
+            let count = last.map_or(0, |last| last + 1);
+            let is_at_end = !is_full && count == blocks.len();
+            blocks.truncate(count);
+            has_more |= !is_at_end;
+            member.is_lost |= is_lost;
+            member.state = if is_at_end && has_left_layout(view, *node) {
+                ReadState::Finished
+            } else {
+                ReadState::At(blocks.last().map_or(start, |block| block.end))
+            };
+            keys.extend(blocks.into_iter().flat_map(|block| block.keys));
+        }
+        // A node may be removed only while its keys keep a majority, so the dead nodes of a layout are no threat.
+        let lost = self.cursor.members.iter().filter(|(node, member)| member.is_lost && !is_dead_replica(view, **node));
+        if lost.count() + usize::from(self.cursor.skipped) > usize::from(self.cursor.replicas / 2) {
+            return Err(if is_first_page(&self.request) { too_few_logs } else { ServerError::CursorExpired });
+        }
+        if !has_more && unresponsive == 0 {
+            self.cursor.replicas = replica_count(view);
+            self.cursor.skipped = 0;
+            for member in self.cursor.members.values_mut() {
+                member.is_lost = false;
+            }
+        }
+        if self.request.cursor.is_empty() {
+            let first = Cursor::start(state.ring, &self.request.prefix).partition();
+            self.cursor.listing = first.map(|partition| (partition, None));
+            has_more = true;
+        }
+        keys.sort_unstable_by(|a, b| a.ring_hash().cmp(&b.ring_hash()).then_with(|| a.cmp(b)));
+        keys.dedup();
+        Ok(self.to_reply(state, keys, has_more, unresponsive))
+    }
+
+    /// Returns the highest number of a partition's replicas that have not responded.
+    fn missing_replicas(&self, view: &View) -> u8 {
+        if self.pages.len() == self.open_logs() {
+            return 0;
+        }
+        let is_missing = |node: &NodeId| !self.pages.contains_key(node) && !is_dead_replica(view, *node);
+        let counts = view.write_layouts().flat_map(|layout| {
+            (0..layout.partitions())
+                .map(move |partition| layout.replicas(Partition(partition)).filter(is_missing).count())
+        });
+        counts.max().unwrap_or(0) as u8
+    }
+
+    fn to_reply(&self, state: &ShardState, keys: Vec<Key>, has_more: bool, unresponsive: usize) -> Reply {
+        Reply::Changes(ChangedKeys {
+            keys,
+            cursor: self.cursor.encode(state.view.cluster, &self.request.prefix),
+            has_more,
+            unresponsive: u16::try_from(unresponsive).unwrap_or(u16::MAX),
+            quorum: read_quorum(state.quorums),
+        })
+    }
+}
+
+fn is_first_page(request: &ListChanges) -> bool {
+    request.cursor.is_empty() || request.cursor == ListChanges::NOW
+}
+
+/// Returns a cursor that starts at the ends of all logs.
+fn new_cursor(view: &View) -> ChangeCursor {
+    let members = view.records.iter().map(|record| {
+        let state = if record.standing == Standing::Removed { ReadState::Finished } else { ReadState::Unknown };
+        (record.node, MemberPosition { generation: record.generation, state, is_lost: false })
+    });
+    ChangeCursor { listing: None, replicas: u8::MAX, skipped: 0, members: members.collect() }
+}
+
+/// Adds the data directories that have joined since the cursor was returned, and marks those that are gone as lost. An
+/// entry that is newer than the view stays as it is.
+fn update_members(cursor: &mut ChangeCursor, view: &View) {
+    let unread = MemberPosition { generation: 0, state: ReadState::At(LogPosition::default()), is_lost: false };
+    for record in view.records.iter() {
+        let member = cursor.members.entry(record.node).or_insert(unread);
+        if member.generation < record.generation {
+            let is_lost = member.is_lost || member.is_being_read() || member.generation + 1 < record.generation;
+            *member = MemberPosition { generation: record.generation, is_lost, ..unread };
+        }
+        if member.generation == record.generation && record.standing == Standing::Removed {
+            member.is_lost |= member.is_being_read();
+            member.state = ReadState::Finished;
+        }
+    }
+    cursor.replicas = cursor.replicas.min(replica_count(view));
+}
+
+/// Returns the lowest number of replicas in a layout that writes use.
+fn replica_count(view: &View) -> u8 {
+    view.write_layouts().map(|layout| Quorums::of(layout).n).min().unwrap_or(1)
+}
+
+/// Returns the quorum of the consumer's reads: the default if it is at least a majority of all replicas.
+fn read_quorum(quorums: Quorums) -> u8 {
+    if quorums.has_local_reads || quorums.r <= quorums.n / 2 { quorums.n / 2 + 1 } else { 0 }
+}
+
+/// Returns whether a node is leaving, and all its partitions have other replicas by now.
+fn has_left_layout(view: &View, node: NodeId) -> bool {
+    view.record(node).is_some_and(|record| record.standing == Standing::Leaving)
+        && !view.write_layouts().any(|layout| layout.contains(node))
+}
+
+/// Returns whether a layout still assigns partitions to a data directory of this node that was removed or replaced.
+fn is_dead_replica(view: &View, node: NodeId) -> bool {
+    let is_removed = view.member(node).is_some_and(|member| member.is_removed);
+    view.write_layouts().any(|layout| layout.contains(node) && (is_removed || !view.has_data(layout, node)))
+}

@@ -1,0 +1,66 @@
+//! Selects the WAL records that a consumer of changes must hear of.
+
+use sloop_replication::ids::{LogId, Lsn};
+use sloop_replication::io::{Append, Mutation};
+use sloop_replication::merkle::{KeyContent, LeafDelta};
+use sloop_replication::ring::View;
+use sloop_wire::ring::Ring;
+use sloop_wire::types::WallTime;
+
+use super::format::put_key;
+use crate::wal::LoggedRecord;
+use crate::wal::record::Record;
+
+/// The keys that consecutive records of a WAL have changed.
+#[derive(Clone, Debug)]
+pub struct ChangedCommit {
+    pub(super) log: LogId,
+    /// The last record.
+    pub(super) through: Lsn,
+    pub(super) time: WallTime,
+    /// The encoded keys.
+    pub(super) keys: Vec<u8>,
+}
+
+impl ChangedCommit {
+    /// Collects the keys of a group commit at the cluster time `time`. Omits those that only move, because they are
+    /// copied to a new replica or removed from a former one.
+    pub fn of_appends(log: LogId, appends: &[Append], view: &View, time: WallTime) -> ChangedCommit {
+        let ring = Ring::new(view.layout.partitions());
+        let mut keys = Vec::with_capacity(appends.iter().map(|append| 2 + append.key.as_bytes().len()).sum());
+        for Append { key, mutation, .. } in appends {
+            let is_change = match mutation {
+                Mutation::Merge { is_transfer, .. } => !is_transfer,
+                Mutation::Remove { leaf_delta } => {
+                    may_be_expiry(*leaf_delta) && view.is_write_replica(view.me, ring.partition(key))
+                }
+                _ => false,
+            };
+            if is_change {
+                put_key(&mut keys, key.as_bytes());
+            }
+        }
+        ChangedCommit { log, through: appends.last().map_or(Lsn(0), |last| last.lsn), time, keys }
+    }
+
+    /// Collects the key of a replayed record. Recovery has no view, so it may take a key that moves for a change.
+    pub(super) fn of_record(log: LogId, record: &LoggedRecord, time: WallTime) -> ChangedCommit {
+        let mut keys = Vec::new();
+        match record.raw.decode() {
+            Ok(Record::Versions { key, .. }) => put_key(&mut keys, key.as_bytes()),
+            Ok(Record::Drop { key, leaf_delta }) if may_be_expiry(leaf_delta) => put_key(&mut keys, key.as_bytes()),
+            _ => {}
+        }
+        ChangedCommit { log, through: record.raw.lsn, time, keys }
+    }
+
+    /// Returns the memory usage in bytes.
+    pub fn bytes(&self) -> usize {
+        size_of::<ChangedCommit>() + self.keys.capacity()
+    }
+}
+
+/// Returns whether a removal may be the first sign that values have expired. Tombstones were logged when they arrived.
+fn may_be_expiry(removal: LeafDelta) -> bool {
+    matches!(removal.before, KeyContent::Expiring | KeyContent::ExpiringFields)
+}

@@ -1,0 +1,189 @@
+//! The simulated consumer of the change feed. It reports what it sees to the `change_feed` invariant.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use sloop_wire::message::{
+    ChangedKeys, Get, ListChanges, Outcome, ReadResult, Reply, Request, RequestOptions, ServerError,
+};
+use sloop_wire::types::{Instant, Key};
+
+use crate::call::{RECONNECT_DELAY, on_reply, send_to_node};
+use crate::checker::{FeedEvent, Observation};
+use crate::cluster::Env;
+use crate::coverage::CoveragePoint;
+use crate::event::{CallId, ClientEvent, Event};
+use crate::rng::SimRng;
+
+/// The longest time for which the consumer stops, which exceeds a short `change_retention`.
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+
+const TIMEOUT_MS: u32 = 1_000;
+
+/// A client that keeps a copy of all keys. It has its own random generator, and is not part of the history.
+pub(super) struct Consumer {
+    /// Its index among the clients.
+    pub client: usize,
+    rng: SimRng,
+    calls: u64,
+    /// When the request in flight was sent.
+    sent_at: Option<Instant>,
+    /// Whether a [`ClientEvent::Next`] is scheduled.
+    is_scheduled: bool,
+    /// The cursor after the last page whose keys have all been read.
+    cursor: String,
+    /// The page whose keys are being read, and when it was requested. Its last key is next.
+    page: Option<(ChangedKeys, Instant)>,
+    stage: Stage,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Stage {
+    /// The consumer runs along with the other clients, and sometimes pauses, crashes or starts over.
+    Following,
+    /// It reads until a complete page is empty.
+    CatchingUp,
+    /// It reads these keys once more, to compare them with its copy.
+    Auditing(Vec<Key>),
+}
+
+impl Consumer {
+    pub(super) fn new(client: usize, rng: SimRng) -> Consumer {
+        let cursor = String::new();
+        Consumer {
+            client,
+            rng,
+            calls: 0,
+            sent_at: None,
+            is_scheduled: false,
+            cursor,
+            page: None,
+            stage: Stage::Following,
+        }
+    }
+
+    /// Returns whether the consumer has no request in flight, and does not have to catch up.
+    pub(super) fn is_done(&self) -> bool {
+        self.sent_at.is_none() && self.stage == Stage::Following
+    }
+
+    /// Lets the consumer continue.
+    pub(super) fn wake(&mut self, env: &mut Env) {
+        self.schedule(Duration::from_micros(1), env);
+    }
+
+    /// Makes the consumer read all changes of a quiescent cluster, and then compare its copy with the data.
+    pub(super) fn catch_up(&mut self, env: &mut Env) {
+        self.stage = Stage::CatchingUp;
+        self.wake(env);
+    }
+
+    fn schedule(&mut self, delay: Duration, env: &mut Env) {
+        if self.sent_at.is_none() && !std::mem::replace(&mut self.is_scheduled, true) {
+            env.schedule(delay, Event::Client(self.client, ClientEvent::Next));
+        }
+    }
+
+    /// Sends the next request, unless the other clients have stopped.
+    pub(super) fn start_request(&mut self, are_clients_running: bool, env: &mut Env) {
+        self.is_scheduled = false;
+        if self.stage == Stage::Following && !are_clients_running {
+            return;
+        }
+        let serving = env.serving();
+        if serving.is_empty() {
+            return self.schedule(RECONNECT_DELAY, env);
+        }
+        let options = RequestOptions { timeout_ms: TIMEOUT_MS, ..RequestOptions::default() };
+        let request = match self.next_key() {
+            Some(key) => {
+                let quorum = self.page.as_ref().filter(|_| !key.is_linearizable()).map_or(0, |(page, _)| page.quorum);
+                Request::Get(Get { options: RequestOptions { quorum, ..options }, ..Get::new(key.clone()) })
+            }
+            None => Request::Changes(ListChanges { prefix: Bytes::new(), cursor: self.cursor.clone(), options }),
+        };
+        self.calls += 1;
+        self.sent_at = Some(env.now);
+        let node = serving[self.rng.index(serving.len())];
+        let delay = self.rng.duration(env.config.network_latency, 2 * env.config.network_latency);
+        send_to_node(env, CallId { client: self.client, number: self.calls }, node, &request, delay);
+    }
+
+    fn next_key(&self) -> Option<&Key> {
+        match &self.stage {
+            Stage::Auditing(keys) => keys.last(),
+            _ => self.page.as_ref()?.0.keys.last(),
+        }
+    }
+
+    pub(super) fn finish_request(&mut self, number: u64, outcome: Result<Outcome, CoveragePoint>, env: &mut Env) {
+        let Some(sent_at) = self.sent_at.take_if(|_| number == self.calls) else { return };
+        on_reply(env, CallId { client: self.client, number }, &outcome);
+        let mut delay = Duration::from_micros(50);
+        match outcome {
+            Ok(Ok(Reply::Changes(page))) => {
+                observe(env, FeedEvent::Page { page: &page, from: &self.cursor });
+                if page.keys.is_empty() && page.is_complete() && self.stage == Stage::CatchingUp {
+                    observe(env, FeedEvent::Complete { requested_at: sent_at });
+                    observe(env, FeedEvent::CaughtUp { requested_at: sent_at });
+                    self.cursor = page.cursor;
+                    self.stage = Stage::Auditing(env.checker.model.keys.keys().cloned().collect());
+                } else {
+                    self.page = Some((page, sent_at));
+                }
+            }
+            Ok(Ok(Reply::Read(found))) => self.on_read(Some(&found), sent_at, env),
+            // A key with a TTL may be unreadable for as long as the clocks are wrong.
+            Ok(Err(ServerError::ClocksDisagree)) => self.on_read(None, sent_at, env),
+            Ok(Err(ServerError::CursorExpired)) => {
+                observe(env, FeedEvent::Expired);
+                self.cursor.clear();
+            }
+            // The quorum of the page may exceed the replicas that a smaller layout has left.
+            Ok(Err(ServerError::QuorumImpossible { .. })) => self.page = None,
+            _ => delay = RECONNECT_DELAY,
+        }
+        if let Some((page, requested_at)) = self.page.take_if(|(page, _)| page.keys.is_empty()) {
+            if page.is_complete() {
+                observe(env, FeedEvent::Complete { requested_at });
+            }
+            if !page.has_more {
+                delay = self.rng.duration(Duration::from_millis(1), Duration::from_millis(50));
+            }
+            self.cursor = page.cursor;
+        }
+        if matches!(&self.stage, Stage::Auditing(keys) if keys.is_empty()) {
+            self.stage = Stage::Following;
+        } else if self.stage == Stage::Following {
+            delay += self.misbehave();
+        }
+        self.schedule(delay, env);
+    }
+
+    fn on_read(&mut self, found: Option<&ReadResult>, started_at: Instant, env: &mut Env) {
+        if let Stage::Auditing(keys) = &mut self.stage {
+            let key = keys.pop().expect("the key was requested");
+            observe(env, FeedEvent::Audited { key: &key, found });
+        } else if let Some(key) = self.page.as_mut().and_then(|(page, _)| page.keys.pop()) {
+            observe(env, FeedEvent::Read { key: &key, started_at, found });
+        }
+    }
+
+    /// Sometimes forgets the current page, or the cursor too. Returns the length of a pause.
+    fn misbehave(&mut self) -> Duration {
+        match self.rng.below(1_000) {
+            0..10 => self.page = None,
+            10..12 => {
+                self.page = None;
+                self.cursor.clear();
+            }
+            12..16 => return self.rng.duration(Duration::ZERO, MAX_PAUSE),
+            _ => {}
+        }
+        Duration::ZERO
+    }
+}
+
+fn observe(env: &mut Env, event: FeedEvent<'_>) {
+    env.checker.observe(env.now, &Observation::Feed(event));
+}

@@ -221,6 +221,11 @@ impl<T> AsRef<[u8]> for PermitFrame<T> {
     }
 }
 
+/// Returns `data` as a frame that holds `permit` until it has been sent or dropped.
+pub(super) fn hold_until_dropped<T: Send + Sync + 'static>(data: Bytes, permit: Arc<T>) -> Bytes {
+    Bytes::from_owner(PermitFrame { data, _permit: permit })
+}
+
 impl<T> PermitBody<T> {
     pub(super) fn new(body: impl Into<Body>, permit: T) -> PermitBody<T> {
         PermitBody { body: body.into(), permit: Arc::new(permit) }
@@ -233,8 +238,7 @@ impl<T: Send + Sync + 'static> HttpBody for PermitBody<T> {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let frame = Pin::new(&mut self.body).poll_frame(cx);
-        let hold = |data| Bytes::from_owner(PermitFrame { data, _permit: Arc::clone(&self.permit) });
-        frame.map_ok(|frame| frame.map_data(hold))
+        frame.map_ok(|frame| frame.map_data(|data| hold_until_dropped(data, Arc::clone(&self.permit))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -7,7 +7,6 @@ use axum::body::Body;
 use axum::http::header::{ACCEPT, VARY};
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use bytes::Bytes;
-use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::message::{
@@ -44,11 +43,17 @@ pub(super) struct ListResponse<'a> {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
-struct ListedKey<'a> {
+pub(super) struct ListedKey<'a> {
     /// The key as UTF-8, with invalid bytes replaced.
     key: Cow<'a, str>,
     /// The key in base64.
     key_base64: Base64<'a>,
+}
+
+impl ListedKey<'_> {
+    pub(super) fn of(key: &Key) -> ListedKey<'_> {
+        ListedKey { key: String::from_utf8_lossy(key.as_bytes()), key_base64: Base64(key.as_bytes()) }
+    }
 }
 
 pub(super) async fn get(AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest) -> Result {
@@ -68,7 +73,7 @@ pub(super) async fn get(AuthorizedRequest { state, requester, uri, headers }: Au
     Ok(response)
 }
 
-async fn read(state: &AppState, requester: &Requester, get: Get) -> Result<ReadResult> {
+pub(super) async fn read(state: &AppState, requester: &Requester, get: Get) -> Result<ReadResult> {
     match state.request(requester, Request::Get(get)).await? {
         Reply::Read(result) => Ok(result),
         other => unreachable!("unexpected reply to a GET: {other:?}"),
@@ -178,14 +183,14 @@ pub(super) async fn list(AuthorizedRequest { state, requester, uri, headers }: A
     let ((keys, next), permit) = budget.read(read, |(keys, _)| listing_bytes(keys)).await?;
     let bytes = listing_bytes(&keys);
     let encode = move || {
-        let key = |key| ListedKey { key: String::from_utf8_lossy(key), key_base64: Base64(key) };
-        let keys = keys.iter().map(|listed: &Key| key(listed.as_bytes())).collect();
+        let keys = keys.iter().map(ListedKey::of).collect();
         response::encode_json(&ListResponse { keys, next: next.as_ref().map(Cursor::to_string) })
     };
     Ok(response::large_json(bytes, permit, encode).await)
 }
 
-fn listing_bytes(keys: &[Key]) -> usize {
+/// Returns the approximate size of a list of [`ListedKey`]s, in bytes.
+pub(super) fn listing_bytes(keys: &[Key]) -> usize {
     keys.iter().map(|key| key.as_bytes().len() * RESPONSE_BYTES_PER_KEY_BYTE).sum()
 }
 
@@ -198,8 +203,7 @@ fn parse_list_request(uri: &Uri, headers: &HeaderMap) -> Result<(ListKeys, Optio
     let invalid_cursor = |error: CursorError| ApiError::malformed(format!("cursor: {error}"));
     for (name, value) in request::parameters(uri) {
         match name {
-            // HTTP libraries encode a space in a query as a plus.
-            "prefix" => listing.prefix = percent_decode_str(&value.replace('+', " ")).collect::<Vec<u8>>().into(),
+            "prefix" => listing.prefix = request::prefix(value)?,
             "limit" => {
                 let limit = request::number(name, value, MAX_PAGE_LIMIT.into())?;
                 listing.limit = u16::try_from(limit).expect("at most a page");

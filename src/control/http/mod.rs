@@ -11,6 +11,8 @@ mod conditional;
 mod request;
 pub mod fields;
 mod kv;
+mod batch;
+mod changes;
 mod edit;
 mod patch;
 mod replicas;
@@ -214,6 +216,8 @@ fn routes() -> Vec<(&'static str, Policy, MethodRouter<Arc<AppState>>)> {
     vec![
         ("/kv/", Policy::Authenticated, get(kv::list)),
         ("/kv/{*key}", Policy::Authenticated, key),
+        ("/batch/get", Policy::Authenticated, post(batch::get)),
+        ("/changes", Policy::Authenticated, get(changes::list)),
         ("/debug/siblings/", Policy::Authenticated, siblings.clone()),
         ("/debug/siblings/{*key}", Policy::Authenticated, siblings),
         ("/health/live", Policy::Authenticated, get(admin::live)),

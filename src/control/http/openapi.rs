@@ -19,6 +19,8 @@ use sloop_wire::request::MAX_PAGE_LIMIT;
 
 use super::PUBLIC_PATHS;
 use super::admin::{Health, MerkleSnapshot, NodeInfo};
+use super::batch::BatchGetRequest;
+use super::changes::ChangesResponse;
 use super::cluster::PartitionMap;
 use super::experiments::ExperimentRun;
 use super::kv::ListResponse;
@@ -53,6 +55,8 @@ const EDIT_REJECTED: ErrorResponse =
 const BUSY: ErrorResponse = (409, "another Merkle tree is being built");
 const RUNNING: ErrorResponse = (409, "an experiment is running");
 const CHANGE_REJECTED: ErrorResponse = (409, "the change is not possible now; the error says why and what to do");
+const FEED_DISABLED: ErrorResponse = (409, "a node lacks the setting change_retention, or an upgrade is unfinished");
+const EXPIRED: ErrorResponse = (410, "the cursor has expired: start again without one");
 const CHANGED: ErrorResponse =
     (412, "the precondition failed: the key has a value (If-None-Match) or has changed (If-Match)");
 const TOO_LARGE: ErrorResponse = (413, "the value is larger than 10 MiB");
@@ -134,6 +138,7 @@ fn describe_envelopes(schemas: &mut Map<String, Value>) {
 fn error() -> Value {
     json!({"type": "object", "required": ["error"], "properties": {
         "error": {"type": "string", "description": "What is wrong, and what to do."},
+        "status": {"type": "integer", "description": "Only in a batch: the status that a GET of the key would have."},
         "mayHaveWritten": {"type": "boolean", "description": "Whether a write may still take effect. Default: false."},
         "needed": {"type": "integer", "description": "Replicas that the quorum requires, if it was not met."},
         "got": {"type": "integer", "description": "Replicas that responded in time."},
@@ -171,8 +176,9 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         {"type": "string", "enum": ["any"]},
     ]});
     let after = "the context of an earlier response; the read includes all writes that it covers";
+    let stale = parameter("query", "stale_ms", "the maximum staleness that the read accepts, in milliseconds", &stale);
     let read_options = vec![
-        parameter("query", "stale_ms", "the maximum staleness that the read accepts, in milliseconds", &stale),
+        stale.clone(),
         parameter("header", "X-Sloop-Context", after, &nonempty),
         parameter("header", "If-None-Match", "ETags: respond with 304 if one of them is current", &string),
         parameter("header", "If-Match", "ETags: respond with 412 unless one of them is current", &string),
@@ -244,6 +250,16 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         Operation::new("get", "/kv/", "list", "keys", "List keys.")
             .parameters(&list_parameters())
             .response(200, "a page of keys, and the cursor for the next page", &json_of::<ListResponse>(responses))
+            .errors(READ),
+        Operation::new("post", "/batch/get", "batchGet", "keys", "Read the values of many keys.")
+            .parameters(&[request_options("r"), vec![stale]].concat())
+            .required_body(&json_of::<BatchGetRequest>(requests))
+            .response(200, "one result per key, in the order of the request", &batch_results(responses))
+            .errors(&[MALFORMED, TOO_SLOW, (413, "the body is too large"), ENCODED, UNAVAILABLE]),
+        Operation::new("get", "/changes", "changes", "keys", "List the keys that have changed.")
+            .parameters(&changes_parameters())
+            .response(200, "a page of keys, and the cursor for the next page", &json_of::<ChangesResponse>(responses))
+            .errors(&[FEED_DISABLED, EXPIRED])
             .errors(READ),
         Operation::new("put", "/kv/{key}", "put", "keys", "Write a value.")
             .parameters(&put_parameters)
@@ -405,6 +421,29 @@ fn list_parameters() -> Vec<Value> {
         parameter("query", "cursor", "the next field of the previous page", &cursor),
     ];
     [&filters[..], &quorum_and_deadline("r")].concat()
+}
+
+/// Returns the parameters of a request for changes.
+fn changes_parameters() -> Vec<Value> {
+    let string = json!({"type": "string"});
+    let cursor = "the cursor of the previous page, or now for only later changes; without it, all keys come first";
+    let own = vec![
+        parameter("query", "prefix", "list only keys with this prefix, percent-encoded", &string),
+        parameter("query", "cursor", cursor, &string),
+    ];
+    [own, deadline_parameters()].concat()
+}
+
+/// Returns the content of the response to a batch, which is streamed and so has no type of its own.
+fn batch_results(responses: &mut SchemaGenerator) -> Value {
+    let result = json!({"anyOf": [
+        responses.subschema_for::<GetResponse>(),
+        responses.subschema_for::<AbsentResponse>(),
+        {"$ref": "#/components/schemas/Error"},
+    ]});
+    let results = json!({"results": {"type": "array", "items": result}});
+    let schema = json!({"title": "BatchGetResponse", "type": "object", "required": ["results"], "properties": results});
+    json!({"application/json": {"schema": schema}})
 }
 
 /// Returns the quorum and timeout parameters.

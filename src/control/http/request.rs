@@ -17,7 +17,7 @@ use serde::{Deserialize, Deserializer as _};
 use sloop_replication::merkle::TokenRange;
 use sloop_runtime::fair::Permit;
 use sloop_wire::duration::parse_duration;
-use sloop_wire::limits::MAX_VALUE_BYTES;
+use sloop_wire::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use sloop_wire::message::{Expiry, OperationNumber, RequestOptions, ServerError, WriteMode};
 use sloop_wire::quorum;
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
@@ -109,6 +109,16 @@ pub(super) fn key_or_hex(uri: &Uri, prefix: &str) -> Result<Key> {
             Ok(Key::new(bytes).map_err(ServerError::from)?)
         }
     }
+}
+
+/// Decodes the `prefix` parameter. HTTP libraries encode a space in a query as a plus.
+pub(super) fn prefix(value: &str) -> Result<Bytes> {
+    let prefix: Vec<u8> = percent_decode_str(&value.replace('+', " ")).collect();
+    let length = prefix.len();
+    if length > MAX_KEY_BYTES {
+        return Err(ApiError::malformed(format!("the prefix has {length} bytes, but a key at most {MAX_KEY_BYTES}")));
+    }
+    Ok(prefix.into())
 }
 
 /// Parses the request options from the query and the headers. `quorum` names the quorum parameter: `r` or `w`.

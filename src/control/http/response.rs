@@ -247,6 +247,34 @@ struct QuorumReportJson {
     saturated: bool,
 }
 
+impl GetResponse<'_> {
+    fn of(result: &ReadResult, vector_clock: VectorClock) -> GetResponse<'_> {
+        GetResponse {
+            found: true,
+            fields: FieldsJson::of(result),
+            fields_expire_at_millis: result.fields_expire_at.map(|time| time.0),
+            value_base64: latest(result).map(|sibling| Base64(sibling.value.as_bytes())),
+            vector_clock,
+            context: Base64(&result.context),
+            revision: context_revision(&result.context),
+            siblings: result.siblings.iter().map(sibling).collect(),
+            level: result.quorum,
+            answered_by: &result.replica_names,
+        }
+    }
+}
+
+impl AbsentResponse<'_> {
+    fn of(result: &ReadResult) -> AbsentResponse<'_> {
+        AbsentResponse {
+            found: false,
+            fields_expire_at_millis: result.fields_expire_at.map(|time| time.0),
+            context: Some(Base64(&result.context)),
+            revision: context_revision(&result.context),
+        }
+    }
+}
+
 /// Returns the approximate size of the response to a GET, in bytes.
 pub(super) fn get_size(result: &ReadResult, representation: Representation) -> usize {
     let value = latest(result).map(|sibling| &sibling.value);
@@ -270,24 +298,21 @@ pub(super) async fn get_json(node: &NodeContext, result: ReadResult, permit: Opt
     let context = result.context.clone();
     let quorum = result.quorum;
     let tag = entity_tag(&context, result.siblings.len(), Representation::Json);
-    let encode = move || {
-        encode_json(&GetResponse {
-            found: true,
-            fields: FieldsJson::of(&result),
-            fields_expire_at_millis: result.fields_expire_at.map(|time| time.0),
-            value_base64: latest(&result).map(|sibling| Base64(sibling.value.as_bytes())),
-            vector_clock,
-            context: Base64(&result.context),
-            revision: context_revision(&result.context),
-            siblings: result.siblings.iter().map(sibling).collect(),
-            level: result.quorum,
-            answered_by: &result.replica_names,
-        })
-    };
+    let encode = move || encode_json(&GetResponse::of(&result, vector_clock));
     let mut response = large_json(bytes, permit, encode).await;
     insert_headers(response.headers_mut(), &context, quorum);
     response.headers_mut().extend(tag.map(|tag| (ETAG, tag)));
     Ok(response)
+}
+
+/// Appends the JSON body of the response to a GET. Appends nothing if it fails.
+pub(super) fn append_get(out: &mut Vec<u8>, node: &NodeContext, result: &ReadResult) -> Result<()> {
+    if result.siblings.is_empty() {
+        append_json(out, &AbsentResponse::of(result));
+    } else {
+        append_json(out, &GetResponse::of(result, vector_clock(node, &result.context)?));
+    }
+    Ok(())
 }
 
 /// Builds the raw response to a GET, with the latest value only.
@@ -342,7 +367,8 @@ pub(super) fn write_response(
 /// Builds the response to an add or a touch. A touch that finds no value gets a 404, like a GET.
 pub(super) fn edit_response(edited: &EditResult, is_add: bool) -> Response {
     if !edited.applied {
-        return absent(None, Some(edited.revision), None);
+        let revision = Some(edited.revision);
+        return absent(&AbsentResponse { found: false, fields_expire_at_millis: None, context: None, revision });
     }
     let mut response = json(&EditResponse {
         ok: true,
@@ -407,12 +433,18 @@ pub(super) async fn offload_if_large<T: Send + 'static>(bytes: usize, work: impl
 
 /// Serialises a body as JSON.
 pub(super) fn encode_json(body: &impl Serialize) -> Vec<u8> {
-    let mut serializer = serde_json::Serializer::with_formatter(Vec::with_capacity(1_024), Base64Formatter);
-    body.serialize(&mut serializer).expect("names are text and numbers are finite");
-    serializer.into_inner()
+    let mut out = Vec::with_capacity(1_024);
+    append_json(&mut out, body);
+    out
 }
 
-fn typed_response(body: Body, content_type: &'static str) -> Response {
+/// Appends a value as JSON.
+pub(super) fn append_json(out: &mut Vec<u8>, value: &impl Serialize) {
+    let mut serializer = serde_json::Serializer::with_formatter(out, Base64Formatter);
+    value.serialize(&mut serializer).expect("names are text and numbers are finite");
+}
+
+pub(super) fn typed_response(body: Body, content_type: &'static str) -> Response {
     let mut response = Response::new(body);
     // Room for all headers of a GET, so that the map does not have to grow.
     response.headers_mut().reserve(12);
@@ -420,17 +452,15 @@ fn typed_response(body: Body, content_type: &'static str) -> Response {
     response
 }
 
-fn absent(context: Option<Base64>, revision: Option<u64>, fields_expire_at: Option<WallTime>) -> Response {
-    let fields_expire_at_millis = fields_expire_at.map(|time| time.0);
-    let mut response = json(&AbsentResponse { found: false, fields_expire_at_millis, context, revision });
+fn absent(body: &AbsentResponse) -> Response {
+    let mut response = json(body);
     *response.status_mut() = StatusCode::NOT_FOUND;
     response
 }
 
 /// Builds the 404 response to a GET. It still has the context and the achieved quorum.
 fn not_found(result: &ReadResult) -> Result {
-    let mut response =
-        absent(Some(Base64(&result.context)), context_revision(&result.context), result.fields_expire_at);
+    let mut response = absent(&AbsentResponse::of(result));
     insert_headers(response.headers_mut(), &result.context, result.quorum);
     Ok(response)
 }

@@ -35,7 +35,7 @@ fn python_tests_pass() {
 #[test]
 #[ignore = "needs schemathesis and openapi-python-client"]
 fn openapi_tools_work_against_a_node() {
-    let node = NodeBuilder::new().start();
+    let node = NodeBuilder::new().start_with(&["--change-retention", "1h"]);
     run_script(PYTHON_WITH_TOOLS, "openapi.py", &format!("http://{}", node.http));
 }
 

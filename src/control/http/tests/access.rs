@@ -35,6 +35,10 @@ async fn prefix_token_is_denied_everywhere_else() {
         if PUBLIC_PATHS.contains(&path) || UNRESTRICTED_PATHS.contains(&path) || path.ends_with('/') {
             continue;
         }
+        // A batch is denied key by key.
+        if path == "/batch/get" {
+            continue;
+        }
         let path = path.replace("{*key}", "k");
         for method in [Method::GET, Method::PUT, Method::POST, Method::DELETE] {
             let is_edit = method == Method::POST && path.starts_with("/kv/");
@@ -53,6 +57,22 @@ async fn prefix_token_is_denied_everywhere_else() {
     assert_eq!(server.get("/debug/siblings/cart:1").await.status, StatusCode::OK);
     assert_eq!(server.get("/kv/?prefix=cart:").await.json()["keys"][0]["key"], json!("cart:1"));
     assert_eq!(server.get("/kv/?prefix=cart").await.status, StatusCode::FORBIDDEN);
+    assert_eq!(server.get("/changes?prefix=cart:").await.status, StatusCode::OK);
+    assert_eq!(server.get("/changes?prefix=cart").await.status, StatusCode::FORBIDDEN);
+}
+
+#[tokio::test]
+async fn batch_needs_only_the_read_permission_for_each_key() {
+    let (node, _) = node(&[("reader", "read", "cart:"), ("writer", "write", "")]);
+    let writer = TestServer::with_node(node, Some("writer"));
+    writer.put_text("/kv/cart:1", "hi").await;
+    writer.put_text("/kv/secret", "hi").await;
+    let keys = json!({"keys": ["cart:1", "secret"]});
+
+    writer.post("/batch/get", &keys).await.assert_error(StatusCode::FORBIDDEN, "the permission \"read\"");
+    let results = &writer.with_token(Some("reader")).post("/batch/get", &keys).await.json()["results"];
+    assert_eq!(results[0]["valueBase64"], json!("aGk="));
+    assert_eq!((&results[1]["status"], &results[1]["found"]), (&json!(403), &Json::Null));
 }
 
 #[tokio::test]

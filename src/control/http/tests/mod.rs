@@ -24,6 +24,8 @@ use crate::testing::WALL;
 use crate::{member_rpc, testing};
 
 mod access;
+mod batch;
+mod changes;
 mod cluster;
 mod dashboard;
 mod edits;
@@ -119,7 +121,8 @@ impl TestServer {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let endpoint = Endpoint { token: self.token.map(str::to_owned), ..Endpoint::new(self.address) };
+        let token = self.token.map(str::to_owned);
+        let endpoint = Endpoint { token, max_response_bytes: usize::MAX, ..Endpoint::new(self.address) };
         let client::HttpResponse { status, headers, body } =
             endpoint.send(request, body.into(), TIMEOUT).await.unwrap();
         HttpResponse { status, headers, body }

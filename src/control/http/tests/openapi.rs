@@ -187,6 +187,10 @@ async fn responses_conform_to_the_document() {
     for query in ["=k?touch=1h", "=k?add=1", "=count?add=1", "=absent?touch=1h", "=k", "k?add=1"] {
         assert_conforms("/kv/{key}", "post", &server.send(Method::POST, &format!("/kv/{query}"), &[], "").await);
     }
+    for (query, keys) in [("", json!(["k", "=k", "absent"])), ("?r=9", json!(["k"])), ("", json!([""]))] {
+        let response = server.post(&format!("/batch/get{query}"), &json!({"keys": keys})).await;
+        assert_conforms("/batch/get", "post", &response);
+    }
     assert_conforms("/kv/{key}", "delete", &server.delete("/kv/k").await);
     assert_conforms("/kv/{key}", "get", &server.get("/kv/k").await);
     assert_conforms("/debug/siblings/{key}", "get", &server.get("/debug/siblings/k").await);

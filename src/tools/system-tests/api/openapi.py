@@ -3,7 +3,7 @@
     pip install -r src/python/tests/requirements.txt
     python3 src/tools/system-tests/api/openapi.py http://127.0.0.1:7601
 
-The node gets random writes and cluster changes, so it must be a test node.
+The node gets random writes and cluster changes, so it must be a test node. It needs `change_retention`.
 """
 
 import io
@@ -35,8 +35,8 @@ def check_generated_client():
     sys.path.insert(0, os.getcwd())
     from generated import Client
     from generated.api.cluster import cluster
-    from generated.api.keys import delete, edit, get, list_, patch, put
-    from generated.models import PatchRequest, WriteRequest
+    from generated.api.keys import batch_get, changes, delete, edit, get, list_, patch, put
+    from generated.models import BatchGetRequest, PatchRequest, WriteRequest
     from generated.types import File
 
     client = Client(URL, raise_on_unexpected_status=True)
@@ -51,8 +51,13 @@ def check_generated_client():
     while pages[-1].next_ is not None:
         pages.append(list_.sync(client=client, prefix="a b", cursor=pages[-1].next_))
     assert [entry.key for page in pages for entry in page.keys] == ["a b/c"]
+    cursor = changes.sync(client=client, cursor="now").cursor
     assert delete.sync("a b/c", client=client).tombstone
     assert get.sync("a b/c", client=client).found is False
+    page = changes.sync(client=client, cursor=cursor)
+    assert [entry.key for entry in page.keys] == ["a b/c"] and page.complete
+    batch = batch_get.sync(client=client, body=BatchGetRequest.from_dict(page.to_dict()))
+    assert [result.found for result in batch.results] == [False]
     assert patch.sync("cart", client=client, body=PatchRequest.from_dict({"set": {"a": "1"}, "add": {"n": 2}})).ok
     cart = get.sync("cart", client=client)
     assert cart.fields["a"] == "1" and cart.counters["n"] == 2
@@ -86,7 +91,7 @@ def check_with_schemathesis():
     changes = {"set": {"a": "1"}, "setBase64": {"b": "AP8="}, "remove": ["c"], "add": {"d": -1}}
     schemas["PatchRequest"] = {"type": "object", "enum": [changes]}
     Path("strict.json").write_text(json.dumps(document))
-    run("schemathesis", "run", "strict.json", "--include-path-regex", "^/kv/|merkle", *options)
+    run("schemathesis", "run", "strict.json", "--include-path-regex", "^/kv/|^/changes|merkle", *options)
 
 
 with tempfile.TemporaryDirectory() as directory:

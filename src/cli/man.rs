@@ -53,7 +53,8 @@ Any node setting, such as SLOOP_DATA_DIR. Overrides the configuration file.
 Success.
 .TP
 .B 1
-The answer is no: a key is absent, a condition does not hold, a lock is taken, or a check has found a problem.
+The answer is no: a key is absent, a condition does not hold, a lock is taken, a cursor has expired, or a check has
+found a problem.
 .TP
 .B 2
 Invalid options or configuration.

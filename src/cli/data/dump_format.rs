@@ -10,6 +10,9 @@
 //! ```
 //! Siblings are sorted and have no dots or write timestamps, so that the same data produces identical lines on every
 //! cluster. The header and the trailer may have a [`Manifest`].
+//!
+//! Format 2 holds changes, so a key may occur again, and has no siblings if it was deleted. A line such as
+//! `{"cursor":".."}` gives the position in the change feed after the keys before it.
 
 use base64::Engine as _;
 use bytes::Bytes;
@@ -24,11 +27,15 @@ use crate::format::BASE64;
 
 const FORMAT: u32 = 1;
 
+/// The format of `sloop changes` and of incremental backups, which sloop 0.3 must not take for complete dumps.
+const CHANGES_FORMAT: u32 = 2;
+
 /// One line of a dump.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Line {
     Header(Manifest),
     Key(Key, Vec<SavedValue>),
+    Cursor(String),
     Trailer { keys: u64, manifest: Manifest },
 }
 
@@ -74,6 +81,12 @@ enum Dump {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+struct CursorJson {
+    cursor: String,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct TrailerJson {
     keys: u64,
     #[serde(default, skip_serializing_if = "Manifest::is_empty")]
@@ -111,14 +124,22 @@ pub(super) fn header(manifest: Manifest) -> String {
     encode(&HeaderJson { sloop: Dump::Dump, format: FORMAT, manifest })
 }
 
+pub(super) fn changes_header(manifest: Manifest) -> String {
+    encode(&HeaderJson { sloop: Dump::Dump, format: CHANGES_FORMAT, manifest })
+}
+
+pub(super) fn cursor(cursor: &str) -> String {
+    encode(&CursorJson { cursor: cursor.to_owned() })
+}
+
 pub(super) fn trailer(keys: u64, manifest: Manifest) -> String {
     encode(&TrailerJson { keys, manifest })
 }
 
 pub(super) fn entry(key: &Key, values: &[SavedValue]) -> String {
     let (key, key_base64) = encode_text_or_base64(key.as_bytes());
-    let fields_expire_at_millis = fields_expire_at(values).map(|time| time.0);
-    let siblings = values.iter().filter(|saved| !saved.is_key_ttl()).map(sibling).collect();
+    let siblings = Vec::from_iter(values.iter().filter(|saved| !saved.is_key_ttl()).map(sibling));
+    let fields_expire_at_millis = if siblings.is_empty() { None } else { fields_expire_at(values).map(|time| time.0) };
     encode(&KeyJson { key, key_base64, fields_expire_at_millis, siblings })
 }
 
@@ -166,14 +187,19 @@ fn encode_text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
 
 /// Parses one line of a dump.
 pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
-    if let Ok(HeaderJson { format: FORMAT, manifest, .. }) = serde_json::from_slice(line) {
+    if let Ok(HeaderJson { format: FORMAT | CHANGES_FORMAT, manifest, .. }) = serde_json::from_slice(line) {
         return Ok(Line::Header(manifest));
     }
     if let Ok(TrailerJson { keys, manifest }) = serde_json::from_slice(line) {
         return Ok(Line::Trailer { keys, manifest });
     }
-    let KeyJson { key, key_base64, fields_expire_at_millis, siblings } =
-        serde_json::from_slice(line).map_err(|error| parse_error(line, &error))?;
+    let KeyJson { key, key_base64, fields_expire_at_millis, siblings } = match serde_json::from_slice(line) {
+        Ok(json) => json,
+        Err(error) => {
+            let CursorJson { cursor } = serde_json::from_slice(line).map_err(|_| parse_error(line, &error))?;
+            return Ok(Line::Cursor(cursor));
+        }
+    };
     let key = Key::new(decode_text_or_base64("the key", key, key_base64)?).map_err(|error| error.to_string())?;
     let value = |sibling: SiblingJson| {
         let value = Value::new(decode_text_or_base64("a value", sibling.value, sibling.value_base64)?);
@@ -198,8 +224,8 @@ fn parse_error(line: &[u8], error: &serde_json::Error) -> String {
         format: u32,
     }
     match serde_json::from_slice(line) {
-        Ok(AnyHeader { format }) if format != FORMAT => {
-            format!("the dump has format {format}, but this version of sloop reads format {FORMAT}")
+        Ok(AnyHeader { format }) if !(FORMAT..=CHANGES_FORMAT).contains(&format) => {
+            format!("the dump has format {format}, but this version of sloop reads formats up to {CHANGES_FORMAT}")
         }
         _ => format!("not a line of a dump: {error}"),
     }

@@ -1,4 +1,4 @@
-//! Reads all keys of a listing with their values.
+//! Reads the values of many keys, such as all those of a listing.
 
 use std::mem;
 
@@ -24,6 +24,14 @@ pub(super) struct ReadOptions {
     /// The quorum for both kinds of keys. By default, the whole cluster is read, even if its R is a local quorum.
     pub(super) quorum: Option<u8>,
     pub(super) skip_unreadable: bool,
+}
+
+impl ReadOptions {
+    fn may_skip(self, error: &Error, retries: &Retries) -> bool {
+        // A request also misses its deadline if this process has been blocked on its output.
+        let is_confirmed = retries.has_retried() || !matches!(error, Error::Deadline { .. });
+        self.skip_unreadable && is_unreadable(error) && is_confirmed
+    }
 }
 
 /// Why [`Entries::next`] has failed.
@@ -55,7 +63,8 @@ type Batch = Vec<(Key, Vec<SavedValue>)>;
 /// regardless of its partitions and nodes.
 pub(super) struct Entries {
     client: Client,
-    listing: Listing,
+    /// The source of further keys, unless all were given at the start.
+    listing: Option<Listing>,
     options: ReadOptions,
     quorum: u8,
     /// The partitions of which some or all keys have been skipped.
@@ -76,20 +85,25 @@ impl Entries {
             Some(quorum) => quorum,
             None => with_retries(|| client.cluster_wide_quorum()).await?,
         };
-        Ok(Entries {
+        Ok(Entries { listing: Some(listing.quorum(quorum)), options, ..Entries::of_keys(client, vec![], quorum) })
+    }
+
+    /// Reads these keys instead of a listing. Absent keys are included, without values.
+    pub(super) fn of_keys(client: &Client, keys: Vec<Key>, quorum: u8) -> Entries {
+        Entries {
             client: client.clone(),
-            listing: listing.quorum(quorum),
-            options,
+            listing: None,
+            options: ReadOptions::default(),
             quorum,
             skipped: Partitions::default(),
             highest_revision: 0,
             page: vec![],
-            keys: vec![],
+            keys,
             batch_size: 1,
-        })
+        }
     }
 
-    /// Returns the next batch of live keys, or `None` at the end.
+    /// Returns the next batch of keys, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Batch>, ReadError> {
         if self.keys.is_empty() {
             self.keys = self.next_partition().await?;
@@ -113,11 +127,13 @@ impl Entries {
         // Batches grow gradually but shrink immediately, so that large values fit in memory.
         self.batch_size =
             (batch.len() * TARGET_BATCH_BYTES / bytes.max(1)).clamp(1, MAX_BATCH_KEYS.min(2 * self.batch_size));
-        entries.retain(|(_, values)| !values.iter().all(SavedValue::is_key_ttl));
+        if self.listing.is_some() {
+            entries.retain(|(_, values)| !values.iter().all(SavedValue::is_key_ttl));
+        }
         Ok(Some(entries))
     }
 
-    /// Reads keys of one partition.
+    /// Reads keys, which must be of one partition if there are any [`ReadOptions`].
     async fn read(&mut self, keys: &[Key], retries: &Retries) -> Result<Batch, ReadError> {
         // A get of a linearizable key needs a majority, so any other quorum has to ask the replicas themselves.
         let (registers, others): (Vec<Key>, Vec<Key>) =
@@ -136,7 +152,7 @@ impl Entries {
         let mut entries = vec![];
         for (key, result) in others.into_iter().chain(registers).zip(results) {
             match result {
-                Err(error) if self.may_skip(&error, retries) => {
+                Err(error) if self.options.may_skip(&error, retries) => {
                     self.skipped.0.insert(self.partition(keys).ok_or(error)?.0);
                 }
                 Err(error) => return Err(ReadError { key: Some(key), error }),
@@ -180,12 +196,6 @@ impl Entries {
         Ok(Vec::from_iter(saved))
     }
 
-    fn may_skip(&self, error: &Error, retries: &Retries) -> bool {
-        // A request also misses its deadline if this process has been blocked on its output.
-        let is_confirmed = retries.has_retried() || !matches!(error, Error::Deadline { .. });
-        self.options.skip_unreadable && is_unreadable(error) && is_confirmed
-    }
-
     /// Returns all keys of the next non-empty partition, in byte order.
     async fn next_partition(&mut self) -> Result<Vec<Key>, Error> {
         let mut keys = mem::take(&mut self.page);
@@ -200,15 +210,16 @@ impl Entries {
     }
 
     fn partition(&self, keys: &[Key]) -> Option<Partition> {
-        Some(self.listing.cursor()?.ring().partition(keys.first()?))
+        Some(self.listing.as_ref()?.cursor()?.ring().partition(keys.first()?))
     }
 
     async fn next_page(&mut self) -> Result<Option<Vec<Key>>, Error> {
         let mut retries = Retries::default();
         loop {
-            match self.listing.next_page().await {
-                Err(error) if self.may_skip(&error, &retries) => {
-                    self.skipped.0.insert(self.listing.skip_failed_partition().ok_or(error)?.0);
+            let Some(listing) = &mut self.listing else { return Ok(None) };
+            match listing.next_page().await {
+                Err(error) if self.options.may_skip(&error, &retries) => {
+                    self.skipped.0.insert(listing.skip_failed_partition().ok_or(error)?.0);
                 }
                 Err(error) => retries.wait(error).await?,
                 page => return page,

@@ -4,20 +4,25 @@
 //! keys are untouched. Keys that already match are skipped, so an interrupted load can simply be repeated. Concurrent
 //! writes by other clients survive as siblings. A linearizable key is written by compare-and-set, and gets a new
 //! revision.
+//!
+//! A cursor is saved only after all keys before it have been written, so a load that is killed never skips a change.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io::{BufRead, BufReader, Read};
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
+use std::{fmt, mem, thread, vec};
 
 use argh::FromArgs;
 use serde_json::json;
 use sloop_client::{Client, Key, Operation, OperationId, WriteMode, WriteResult};
 use sloop_wire::message::{Expiry, ServerError, write_digest};
 use sloop_wire::types::WallTime;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
 
+use super::cursor_file::CursorFile;
 use super::dump_format::{self, Line, SavedValue};
 use super::load_fields::replace_with_fields;
 use super::manifest::Manifest;
@@ -38,6 +43,9 @@ const MAX_REPORTED_KEYS: usize = 20;
 /// Maximum length of a line, which fits the largest possible key with all its siblings.
 pub(super) const MAX_LINE_BYTES: u64 = 160 * 1024 * 1024;
 
+/// Minimum time between two checkpoints, each of which waits for the writes in flight and then saves the cursor.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Import a dump. Each key in it is set to exactly the values listed there.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "load", help_triggers("-h", "--help"))]
@@ -54,6 +62,9 @@ pub(crate) struct Load {
     /// skip keys that already have different values
     #[argh(switch)]
     keep: bool,
+    /// save the cursors from `sloop changes` in this file, each after the keys before it have been written
+    #[argh(option, from_str_fn(crate::options::parse_path))]
+    save_cursor: Option<PathBuf>,
     /// print the number of keys as JSON
     #[argh(switch)]
     json: bool,
@@ -64,18 +75,27 @@ impl Load {
         run(node, async |client| self.execute(client, input(self.file.as_deref())?).await)
     }
 
-    pub(super) async fn execute(&self, client: Client, input: impl Read) -> Result<CommandResult, CliError> {
+    pub(super) async fn execute(
+        &self,
+        client: Client,
+        input: impl Read + Send + 'static,
+    ) -> Result<CommandResult, CliError> {
+        if self.keep && self.save_cursor.is_some() {
+            return Err(CliError::usage("--keep would skip changes for good: omit it or --save-cursor"));
+        }
         let prefix = parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to load all keys")?;
         let mut loader = Loader::new(client, self.keep, None);
-        let mut dump = DumpReader::open(input)?;
-        let result = loader.load(&mut dump, |key| key.as_bytes().starts_with(&prefix)).await;
+        let cursor_file = self.save_cursor.as_deref().map(CursorFile::open).transpose()?;
+        let lines = BackgroundReader::spawn(DumpReader::open(input)?)?;
+        let result = loader.write_lines(lines, &prefix, cursor_file).await;
+        let result = loader.finish(result).await;
         let loaded = loader.stats;
-        if let Err(CliError { message, code }) = result {
+        let manifest = result.map_err(|CliError { message, code }| {
             let error = CliError { message: format!("{message} ({} keys were loaded)", loaded.keys), code };
-            return Err(error.with_hint("Writes that were in flight may still take effect"));
-        }
+            error.with_hint("Writes that were in flight may still take effect")
+        })?;
         loaded.check()?;
-        let mut notes = Vec::from_iter(dump.manifest.quorum_note());
+        let mut notes = Vec::from_iter(manifest.quorum_note());
         let mut output = CommandOutput::default();
         if self.json {
             let LoadStats { keys, written, expired, .. } = loaded;
@@ -83,7 +103,7 @@ impl Load {
         } else {
             notes.push(loaded.to_string());
         }
-        Ok(CommandResult { output, notes, error: dump.manifest.skipped_error() })
+        Ok(CommandResult { output, notes, error: manifest.skipped_error() })
     }
 }
 
@@ -157,19 +177,65 @@ impl Loader {
     pub(super) async fn load(
         &mut self,
         dump: &mut DumpReader<impl Read>,
-        is_wanted: impl Fn(&Key) -> bool,
+        is_wanted: impl FnMut(&Key) -> bool,
     ) -> Result<(), CliError> {
-        let mut result = self.write_all(dump, is_wanted).await;
+        let result = self.write_all(dump, is_wanted).await;
+        self.finish(result).await
+    }
+
+    /// Waits for the writes in flight. Returns `result`, unless it is a success and one of them fails.
+    async fn finish<T>(&mut self, mut result: Result<T, CliError>) -> Result<T, CliError> {
         while !self.writes.is_empty() {
-            result = result.and(self.finish_one().await);
+            let finished = self.finish_one().await;
+            result = result.and_then(|value| finished.map(|()| value));
         }
         result
+    }
+
+    /// Writes the keys with this prefix as they arrive, and saves the cursors between them. Returns the final manifest.
+    async fn write_lines(
+        &mut self,
+        mut lines: BackgroundReader,
+        prefix: &[u8],
+        mut cursor_file: Option<CursorFile>,
+    ) -> Result<Manifest, CliError> {
+        let mut cursor = None;
+        let mut due = Instant::now();
+        let end = loop {
+            if cursor.is_some() && Instant::now() >= due {
+                self.checkpoint(cursor.take(), &mut cursor_file).await?;
+                due = Instant::now() + CHECKPOINT_INTERVAL;
+            }
+            let line = tokio::select! {
+                line = lines.next() => line,
+                () = sleep_until(due), if cursor.is_some() => continue,
+            };
+            match line {
+                Ok(Line::Key(key, values)) if key.as_bytes().starts_with(prefix) => self.write(key, values).await?,
+                Ok(Line::Key(..) | Line::Header(_)) => {}
+                Ok(Line::Cursor(next)) => cursor = Some(next),
+                Ok(Line::Trailer { manifest, .. }) => break Ok(manifest),
+                Err(error) => break Err(error),
+            }
+        };
+        // The last cursor is valid even if the input was cut off after it.
+        self.checkpoint(cursor, &mut cursor_file).await?;
+        end
+    }
+
+    async fn checkpoint(&mut self, cursor: Option<String>, file: &mut Option<CursorFile>) -> Result<(), CliError> {
+        self.finish(Ok(())).await?;
+        if let (Some(cursor), Some(file)) = (cursor, file) {
+            self.stats.check()?;
+            file.save(cursor)?;
+        }
+        Ok(())
     }
 
     async fn write_all(
         &mut self,
         dump: &mut DumpReader<impl Read>,
-        is_wanted: impl Fn(&Key) -> bool,
+        mut is_wanted: impl FnMut(&Key) -> bool,
     ) -> Result<(), CliError> {
         while let Some((key, values)) = dump.next_key()? {
             if is_wanted(&key) {
@@ -315,6 +381,42 @@ fn with_id(write: Operation<WriteResult>, key: &Key, index: usize, digest: u64) 
     write.operation_id(OperationId::new(format!("load-{digest:016x}-{index}")).expect("it has fewer than 64 bytes"))
 }
 
+/// Reads a dump on another thread, so that writes continue while the input is idle.
+struct BackgroundReader {
+    batches: mpsc::Receiver<Vec<Result<Line, CliError>>>,
+    batch: vec::IntoIter<Result<Line, CliError>>,
+}
+
+impl BackgroundReader {
+    fn spawn(mut dump: DumpReader<impl Read + Send + 'static>) -> Result<BackgroundReader, CliError> {
+        let (sender, batches) = mpsc::channel(1);
+        thread::Builder::new().name("input".to_owned()).spawn(move || {
+            let mut batch = vec![];
+            loop {
+                let line = dump.next_line();
+                let is_last = matches!(line, Ok(Line::Trailer { .. }) | Err(_));
+                batch.push(line);
+                let may_block = !dump.reader.buffer().contains(&b'\n');
+                if (is_last || may_block) && (sender.blocking_send(mem::take(&mut batch)).is_err() || is_last) {
+                    return;
+                }
+            }
+        })?;
+        Ok(BackgroundReader { batches, batch: vec::IntoIter::default() })
+    }
+
+    /// Returns the next line. It is safe to cancel.
+    async fn next(&mut self) -> Result<Line, CliError> {
+        loop {
+            if let Some(line) = self.batch.next() {
+                return line;
+            }
+            let batch = self.batches.recv().await.ok_or_else(|| CliError::failure("the input thread has stopped"))?;
+            self.batch = batch.into_iter();
+        }
+    }
+}
+
 /// Reads the keys of a dump and validates its structure.
 pub(super) struct DumpReader<R> {
     reader: BufReader<R>,
@@ -337,27 +439,41 @@ impl<R: Read> DumpReader<R> {
         }
     }
 
+    pub(super) fn input(&self) -> &R {
+        self.reader.get_ref()
+    }
+
     /// Returns the next key with its values, or `None` at the end of a complete dump.
     pub(super) fn next_key(&mut self) -> Result<Option<(Key, Vec<SavedValue>)>, CliError> {
-        match self.parse_line()? {
-            Line::Header(_) => Err(self.error("another dump begins here")),
-            Line::Key(key, values) => {
-                self.keys += 1;
-                Ok(Some((key, values)))
+        loop {
+            match self.next_line()? {
+                Line::Key(key, values) => return Ok(Some((key, values))),
+                Line::Trailer { .. } => return Ok(None),
+                Line::Header(_) | Line::Cursor(_) => {}
             }
-            Line::Trailer { keys, .. } if keys != self.keys => {
-                Err(self.error(&format!("the dump has {} keys, but should have {keys}", self.keys)))
+        }
+    }
+
+    /// Returns the next line after the header.
+    fn next_line(&mut self) -> Result<Line, CliError> {
+        let line = self.parse_line()?;
+        match &line {
+            Line::Header(_) => return Err(self.error("another dump begins here")),
+            Line::Key(..) => self.keys += 1,
+            Line::Cursor(_) => {}
+            Line::Trailer { keys, .. } if *keys != self.keys => {
+                return Err(self.error(&format!("the dump has {} keys, but should have {keys}", self.keys)));
             }
             Line::Trailer { manifest, .. } => {
-                self.manifest = manifest;
+                self.manifest = manifest.clone();
                 while self.read_line()? {
                     if !self.line.trim_ascii().is_empty() {
                         return Err(self.error("data follows the end of the dump: load one dump at a time"));
                     }
                 }
-                Ok(None)
             }
         }
+        Ok(line)
     }
 
     fn parse_line(&mut self) -> Result<Line, CliError> {

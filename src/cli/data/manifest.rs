@@ -24,9 +24,38 @@ pub(super) struct Manifest {
     /// The partitions of which some or all keys could not be read.
     #[serde(default, rename = "skippedPartitions", skip_serializing_if = "Partitions::is_empty")]
     pub(super) skipped: Partitions,
+    /// The backup's place in a chain, if an incremental backup can follow it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) link: Option<Link>,
+}
+
+/// A backup's place in a chain, which consists of a full backup and the incremental ones after it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Link {
+    /// A random ID.
+    pub(super) id: String,
+    /// The position in the change feed at which the next backup starts.
+    pub(super) cursor: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) parent: Option<Parent>,
+}
+
+/// The backup that an incremental one follows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Parent {
+    pub(super) id: String,
+    /// The name of its file, which is in the same directory.
+    pub(super) name: String,
 }
 
 impl Manifest {
+    /// Returns the parent of an incremental backup.
+    pub(super) fn parent(&self) -> Option<&Parent> {
+        self.link.as_ref()?.parent.as_ref()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         *self == Manifest::default()
     }

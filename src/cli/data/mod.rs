@@ -18,6 +18,8 @@ mod throttle;
 mod entries;
 mod sizes;
 mod dump;
+mod cursor_file;
+mod changes;
 mod load_fields;
 mod load;
 mod backup;
@@ -26,6 +28,7 @@ mod backup;
 mod tests;
 
 pub(crate) use self::backup::Backup;
+pub(crate) use self::changes::Changes;
 pub(crate) use self::dump::Dump;
 pub(crate) use self::edit::{Add, Touch};
 pub(crate) use self::keys::Keys;

@@ -119,7 +119,7 @@ pub(super) fn revision_fields(revision: Option<u64>) -> Json {
 }
 
 /// Opens a file, or standard input for `None` and `-`.
-pub(super) fn input(file: Option<&Path>) -> Result<Box<dyn Read>, CliError> {
+pub(super) fn input(file: Option<&Path>) -> Result<Box<dyn Read + Send>, CliError> {
     match file.filter(|path| *path != Path::new("-")) {
         Some(path) => Ok(Box::new(File::open(path).map_err(CliError::for_path(path))?)),
         None => Ok(Box::new(io::stdin())),

@@ -1,11 +1,13 @@
 //! Runs commands against the in-memory node.
 
+use std::fs;
 use std::io::{self, Write};
+use std::time::Duration;
 
 use argh::FromArgs;
 use serde_json::Value as Json;
-use sloop_client::{Client, Entry, Key, QuorumReport, Sibling, Value};
-use sloop_testkit::TestNode;
+use sloop_client::{Client, Entry, Key, QuorumReport, ServerError, Sibling, Value};
+use sloop_testkit::{Fault, TestNode};
 use sloop_wire::message::ReadResult;
 use sloop_wire::types::{ActorId, Dot, WallTime};
 
@@ -17,7 +19,7 @@ use crate::options::{ClientArgs, WithGlobalArgs};
 
 /// An in-memory node, with methods that run commands against it.
 struct Shell {
-    _node: TestNode,
+    node: TestNode,
     client: Client,
 }
 
@@ -27,7 +29,7 @@ impl Shell {
     async fn start() -> Shell {
         let node = TestNode::start().await.unwrap();
         let client = Client::connect(node.addr()).await.unwrap();
-        Shell { _node: node, client }
+        Shell { node, client }
     }
 
     async fn put(&self, words: &[&str]) -> RunResult {
@@ -73,9 +75,16 @@ impl Shell {
         String::from_utf8(out).unwrap()
     }
 
+    async fn changes(&self, words: &[&str]) -> Result<String, CliError> {
+        let mut out = Vec::new();
+        let changes = Changes::from_args(&["changes"], words).unwrap();
+        changes.execute(self.client.clone(), Output::new("test", &mut out), std::future::pending()).await?;
+        Ok(String::from_utf8(out).unwrap())
+    }
+
     async fn load(&self, words: &[&str], text: &str) -> Result<String, String> {
         let load = Load::from_args(&["load"], words).unwrap();
-        let result = load.execute(self.client.clone(), text.as_bytes()).await;
+        let result = load.execute(self.client.clone(), io::Cursor::new(text.to_owned())).await;
         result.map(|result| result.notes.join("\n")).map_err(|error| {
             assert_eq!(error.code, 5);
             error.message
@@ -373,8 +382,8 @@ async fn invalid_dump_reports_line_number() {
         (String::new(), "line 1: the dump is incomplete: its last line is missing"),
         ("a,b,c\n".to_owned(), "line 1: not a line of a dump: "),
         (
-            "{\"sloop\":\"dump\",\"format\":2,\"new\":true}\n".to_owned(),
-            "line 1: the dump has format 2, but this version of sloop reads format 1",
+            "{\"sloop\":\"dump\",\"format\":3,\"new\":true}\n".to_owned(),
+            "line 1: the dump has format 3, but this version of sloop reads formats up to 2",
         ),
         ("{\"keys\":0}\n".to_owned(), "line 1: this is not a dump: "),
         (format!("{head}{head}"), "line 2: another dump begins here"),
@@ -567,4 +576,84 @@ async fn load_skips_the_fields_of_an_expired_key() {
     assert!(shell.load(&[], &dump_of(line)).await.unwrap().contains("2 values were left out"));
     let entry = shell.client.get("k").await.unwrap();
     assert!(entry.is_absent() && entry.fields_expire_at().is_none());
+}
+
+#[tokio::test]
+async fn changes_and_load_keep_a_copy() {
+    let (from, to) = (Shell::start().await, Shell::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("saved");
+    let saved = path.to_str().unwrap();
+    let copy = async || {
+        let text = from.changes(&["--cursor-file", saved]).await.unwrap();
+        let summary = to.load(&["--save-cursor", saved], &text).await.unwrap();
+        assert_eq!(to.dump(&[]).await, from.dump(&[]).await);
+        summary
+    };
+    from.client.put_many(["a", "b", "=c"].map(|key| (key, "1"))).await;
+    from.patch("d --set on=y --add n=3 --ttl 1h").await;
+    assert_eq!(copy().await, "4 keys: 4 written, 0 unchanged");
+    assert_eq!(copy().await, "0 keys: 0 written, 0 unchanged");
+
+    for key in ["a", "=c", "d"] {
+        from.client.delete(key).await.unwrap();
+    }
+    let text = from.changes(&["--cursor-file", saved]).await.unwrap();
+    assert!(text.starts_with("{\"sloop\":\"dump\",\"format\":2}\n"), "{text}");
+    assert!(text.contains("{\"key\":\"d\",\"siblings\":[]}\n"), "{text}");
+    assert!(text.lines().nth_back(1).unwrap().starts_with("{\"cursor\":\""), "{text}");
+    assert_eq!(copy().await, "3 keys: 3 written, 0 unchanged");
+    from.put(&["a", "1"]).await.unwrap();
+    assert_eq!(copy().await, "1 keys: 1 written, 0 unchanged");
+
+    assert!(from.changes(&["--from-now"]).await.unwrap().ends_with("{\"keys\":0}\n"));
+    assert_eq!(from.changes(&["--cursor-file", saved, "--prefix", "a"]).await.unwrap_err().code, 2);
+    from.node.inject(Fault::Reject(ServerError::CursorExpired)).await;
+    assert_eq!(from.changes(&["--cursor-file", saved]).await.unwrap_err().code, 1);
+}
+
+#[tokio::test]
+async fn load_saves_a_cursor_only_after_the_keys_before_it() {
+    let shell = Shell::start().await;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("saved");
+    let words = ["--save-cursor", path.to_str().unwrap()];
+    let truncated = r#"{"sloop":"dump","format":2}
+        {"cursor":"first"}
+        {"key":"a","siblings":[{"value":"1"}]}
+        {"cursor":"second"}
+        {"cursor":"thi"#;
+
+    shell.node.inject(Fault::Reject(ServerError::Forbidden { reason: "no".into() })).await;
+    shell.load(&words, truncated).await.unwrap_err();
+    assert_eq!(fs::read_to_string(&path).unwrap(), "first\n");
+    shell.load(&words, truncated).await.unwrap_err();
+    assert_eq!(fs::read_to_string(&path).unwrap(), "second\n");
+    assert_eq!(stdout(shell.get(&["a"]).await), "1");
+
+    let _running = cursor_file::CursorFile::open(&path).unwrap();
+    assert!(shell.load(&words, truncated).await.unwrap_err().contains("another load"));
+}
+
+#[tokio::test]
+async fn load_writes_keys_and_saves_the_cursor_while_its_input_is_idle() {
+    let shell = Shell::start().await;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("saved");
+    let load = Load::from_args(&["load"], &["--save-cursor", path.to_str().unwrap()]).unwrap();
+    let (reader, mut writer) = io::pipe().unwrap();
+    let lines = r#"{"sloop":"dump","format":2}
+        {"cursor":"first"}
+        {"key":"a","siblings":[{"value":"1"}]}
+        {"cursor":"second"}"#;
+    writeln!(writer, "{lines}").unwrap();
+    let finish = async move {
+        while cursor_file::read(&path).unwrap() != "second" {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        writeln!(writer, "{{\"keys\":1}}").unwrap();
+    };
+    let both = async { tokio::join!(load.execute(shell.client.clone(), reader), finish).0 };
+    tokio::time::timeout(Duration::from_secs(60), Box::pin(both)).await.unwrap().unwrap();
+    assert_eq!(stdout(shell.get(&["a"]).await), "1");
 }

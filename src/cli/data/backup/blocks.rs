@@ -2,12 +2,14 @@
 //!
 //! Any gzip tool reads them as one file. Each block has its own checksum, so a restore from a stream, which cannot be
 //! verified in advance, still never writes a corrupt value.
+//!
+//! The gzip header of the first block may have a comment, for what older releases should ignore. The comment starts
+//! with its own CRC-32, because that of the block does not cover it.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read, Write};
 
-use flate2::Compression;
 use flate2::bufread::GzDecoder;
-use flate2::write::GzEncoder;
+use flate2::{Compression, Crc, GzBuilder};
 
 use crate::data::load::MAX_LINE_BYTES;
 
@@ -19,11 +21,13 @@ const MAX_BLOCK_BYTES: u64 = BLOCK_BYTES as u64 + MAX_LINE_BYTES;
 pub(super) struct BlockWriter<W> {
     out: W,
     block: Vec<u8>,
+    /// The comment for the next block, which must not contain a zero byte.
+    pub(super) comment: Option<String>,
 }
 
 impl<W: Write> BlockWriter<W> {
     pub(super) fn new(out: W) -> BlockWriter<W> {
-        BlockWriter { out, block: vec![] }
+        BlockWriter { out, block: vec![], comment: None }
     }
 
     pub(super) fn line(&mut self, text: &str) -> io::Result<()> {
@@ -35,8 +39,12 @@ impl<W: Write> BlockWriter<W> {
 
     /// Writes and flushes the buffered lines.
     pub(super) fn finish_block(&mut self) -> io::Result<()> {
+        let mut builder = GzBuilder::new();
+        if let Some(comment) = self.comment.take() {
+            builder = builder.comment(with_checksum(&comment));
+        }
         // Level 1 may use fixed Huffman codes, which cannot undo the overhead of base64.
-        let mut encoder = GzEncoder::new(&mut self.out, Compression::new(2));
+        let mut encoder = builder.write(&mut self.out, Compression::new(2));
         encoder.write_all(&self.block)?;
         self.block.clear();
         encoder.finish()?.flush()
@@ -47,11 +55,19 @@ impl<W: Write> BlockWriter<W> {
 pub(super) struct BlockReader<R> {
     input: BufReader<R>,
     block: Cursor<Vec<u8>>,
+    comment: Option<String>,
 }
 
 impl<R: Read> BlockReader<R> {
     pub(super) fn new(input: R) -> BlockReader<R> {
-        BlockReader { input: BufReader::new(input), block: Cursor::default() }
+        BlockReader { input: BufReader::new(input), block: Cursor::default(), comment: None }
+    }
+
+    /// Returns the comment of the current block, unless it is corrupt.
+    pub(super) fn comment(&self) -> Option<&str> {
+        let stored = self.comment.as_deref()?;
+        let (_, comment) = stored.split_once(' ')?;
+        (with_checksum(comment) == stored).then_some(comment)
     }
 }
 
@@ -59,7 +75,10 @@ impl<R: Read> Read for BlockReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.block.fill_buf()?.is_empty() && !self.input.fill_buf()?.is_empty() {
             let mut block = vec![];
-            let read = GzDecoder::new(&mut self.input).take(MAX_BLOCK_BYTES + 1).read_to_end(&mut block);
+            let mut decoder = GzDecoder::new(&mut self.input);
+            let comment = decoder.header().and_then(|header| header.comment());
+            self.comment = comment.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+            let read = decoder.by_ref().take(MAX_BLOCK_BYTES + 1).read_to_end(&mut block);
             read.map_err(|error| io::Error::other(format!("truncated, corrupt or not a backup: {error}")))?;
             if block.len() as u64 > MAX_BLOCK_BYTES {
                 return Err(io::Error::other("a block is too large: decompress the file, and use `sloop load`"));
@@ -68,4 +87,10 @@ impl<R: Read> Read for BlockReader<R> {
         }
         self.block.read(buffer)
     }
+}
+
+fn with_checksum(comment: &str) -> String {
+    let mut crc = Crc::new();
+    crc.update(comment.as_bytes());
+    format!("{:08x} {comment}", crc.sum())
 }

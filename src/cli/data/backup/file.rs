@@ -24,8 +24,13 @@ pub(super) fn is_stream(path: &Path) -> bool {
     path == Path::new("-")
 }
 
+/// Returns whether the backup can be read more than once.
+pub(super) fn is_regular(path: &Path) -> bool {
+    !is_stream(path) && path.is_file()
+}
+
 /// Opens a backup, and returns its decompressed bytes.
-pub(super) fn open(path: &Path) -> Result<BlockReader<Box<dyn Read>>, CliError> {
+pub(super) fn open(path: &Path) -> Result<BlockReader<Box<dyn Read + Send>>, CliError> {
     if is_stream(path) && io::stdin().is_terminal() {
         return Err(CliError::usage("standard input is a terminal: pipe a backup into this command"));
     }
@@ -35,11 +40,22 @@ pub(super) fn open(path: &Path) -> Result<BlockReader<Box<dyn Read>>, CliError> 
     Ok(BlockReader::new(input(Some(path))?))
 }
 
+/// Reads the header of a backup. The link of a full one is in a gzip comment, which sloop 0.3 ignores.
+pub(super) fn read_header<R: Read>(backup: BlockReader<R>) -> Result<DumpReader<BlockReader<R>>, CliError> {
+    let mut dump = DumpReader::open(backup)?;
+    if let Some(comment) = dump.input().comment() {
+        dump.manifest.link = serde_json::from_str(comment).ok();
+    }
+    Ok(dump)
+}
+
 /// Reads a whole backup. Fails if it is truncated or corrupt.
 pub(super) fn verify(backup: BlockReader<impl Read>) -> Result<Contents, CliError> {
     let unusable = |error: CliError| error.with_hint("This backup cannot be restored: use another one");
-    let mut dump = DumpReader::open(backup).map_err(unusable)?;
+    let mut dump = read_header(backup).map_err(unusable)?;
+    let link = dump.manifest.link.clone();
     while dump.next_key().map_err(unusable)?.is_some() {}
+    dump.manifest.link = dump.manifest.link.or(link);
     Ok(Contents { keys: dump.keys, manifest: dump.manifest })
 }
 
@@ -47,7 +63,7 @@ pub(super) fn verify(backup: BlockReader<impl Read>) -> Result<Contents, CliErro
 pub(super) struct NewFile {
     pub(super) temp: NamedTempFile,
     path: PathBuf,
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
 }
 
 impl NewFile {

@@ -1,9 +1,12 @@
 //! `sloop backup`.
 //!
 //! A backup is a scan of the cluster, and a restore consists of ordinary writes, so neither depends on the number of
-//! nodes. It is a compressed dump, with the same bytes in a file and in a stream.
+//! nodes. It is a compressed dump, with the same bytes in a file and in a stream. An incremental backup reads the
+//! keys that the change feed names instead.
 
 mod blocks;
+mod chain;
+mod changed_keys;
 mod file;
 mod revisions;
 mod rotation;
@@ -17,18 +20,19 @@ use std::time::SystemTime;
 
 use argh::FromArgs;
 use futures_util::future::try_join_all;
-use sloop_client::{Client, Key, Listing};
+use sloop_client::{Client, Key};
 use sloop_wire::quorum::{format_quorum, parse_quorum};
 use sloop_wire::ring::Ring;
 use tokio::sync::Mutex;
 
 use self::blocks::BlockWriter;
+use self::changed_keys::ChangedKeys;
 use self::file::{Contents, NewFile, is_stream};
 use self::rotation::Rotation;
 use super::dump_format;
 use super::entries::{Entries, ReadOptions, read_error};
 use super::load::{DumpReader, Loader};
-use super::manifest::Manifest;
+use super::manifest::{Link, Manifest};
 use super::partitions::Partitions;
 use super::retry::with_retries;
 use super::run::{CommandResult, run};
@@ -58,7 +62,7 @@ enum Subcommand {
     Restore(WithGlobalArgs<ClientArgs, Restore>),
 }
 
-/// Back up all keys in the cluster to a compressed file.
+/// Back up all keys in the cluster, or those that have changed, to a compressed file.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "create", help_triggers("-h", "--help"))]
 struct Create {
@@ -68,6 +72,9 @@ struct Create {
     /// write to a file named after the current time, verify it, and then delete all but this many backups
     #[argh(option, from_str_fn(parse_count))]
     retain: Option<NonZeroUsize>,
+    /// save only the changes since this backup, in the same directory; with --retain, the directory means its newest
+    #[argh(option, from_str_fn(parse_path))]
+    since: Option<PathBuf>,
     /// back up only keys with this prefix
     #[argh(option)]
     prefix: Option<String>,
@@ -88,7 +95,7 @@ struct Create {
     jobs: usize,
 }
 
-/// Check that a backup is complete and not corrupt.
+/// Check that a backup, and those that it follows, are complete and not corrupt.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "verify", help_triggers("-h", "--help"))]
 struct Verify {
@@ -134,8 +141,10 @@ impl Backup {
         match self.subcommand {
             Subcommand::Create(WithGlobalArgs { options, command }) => run(options, |client| command.execute(client)),
             Subcommand::Verify(Verify { path }) => {
-                let contents = file::verify(file::open(&path)?).map_err(|error| CliError::negative(error.message))?;
-                CommandOutput::from(summary(&path, &contents) + "\n").or_fail(contents.manifest.skipped_error())
+                let chain =
+                    chain::verify(&path, file::open(&path)?).map_err(|error| CliError::negative(error.message))?;
+                let text: String = chain.iter().map(|(path, contents)| summary(path, contents) + "\n").collect();
+                CommandOutput::from(text).or_fail(chain[0].1.manifest.skipped_error())
             }
             Subcommand::Restore(WithGlobalArgs { options, command }) => run(options, |client| command.execute(client)),
         }
@@ -145,6 +154,9 @@ impl Backup {
 impl Create {
     async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let prefix = format::parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to back up all keys")?;
+        if self.since.is_some() && !self.is_strict() {
+            return Err(CliError::usage("--quorum and --skip-unreadable need a full backup: omit --since"));
+        }
         if let Some(count) = self.retain {
             return Ok(CommandResult {
                 output: self.rotate(&client, prefix, count).await?,
@@ -156,13 +168,15 @@ impl Create {
             if io::stdout().is_terminal() {
                 return Err(CliError::usage("standard output is a terminal: pipe the backup into another command"));
             }
-            let written = self.write(&client, prefix, io::stdout()).await;
+            let link = self.since.as_ref().map(|old| chain::link_after(old, &prefix, None)).transpose()?;
+            let written = self.write(&client, prefix, link, io::stdout()).await;
             let contents = written.map_err(|error| error.with_hint("The backup is truncated: discard it"))?;
             result.notes.push(summary(&self.path, &contents));
             contents
         } else {
             let mut new = NewFile::create(&self.path)?;
-            let written = self.write(&client, prefix, &mut new.temp).await;
+            let link = self.since.as_ref().map(|old| chain::link_after(old, &prefix, Some(&new.dir))).transpose()?;
+            let written = self.write(&client, prefix, link, &mut new.temp).await;
             let contents = written.map_err(|error| error.with_hint("No backup was saved"))?;
             new.publish().map_err(CliError::for_path(&self.path))?;
             result.output.line(&summary(&self.path, &contents));
@@ -182,35 +196,43 @@ impl Create {
             ));
         }
         let mut rotation = Rotation::open(&self.path)?;
+        let old = match self.since.as_deref() {
+            Some(since) if since == self.path => Some(rotation.newest_with_cursor(&prefix)?),
+            since => since,
+        };
+        let link = old.map(|old| chain::link_after(old, &prefix, Some(&self.path))).transpose()?;
         #[expect(clippy::disallowed_methods, reason = "a backup is named after the wall clock time")]
         let path = rotation.path(SystemTime::now());
         let mut new = NewFile::create(&path)?;
         let hint = "No backup was saved, and the earlier ones are unchanged";
-        self.write(client, prefix, &mut new.temp).await.map_err(|error| error.with_hint(hint))?;
-        let contents = file::verify(file::open(new.temp.path())?)?;
+        self.write(client, prefix, link, &mut new.temp).await.map_err(|error| error.with_hint(hint))?;
+        let chain = chain::verify(new.temp.path(), file::open(new.temp.path())?)?;
         new.publish().map_err(CliError::for_path(&path))?;
-        let mut output = CommandOutput::from(summary(&path, &contents) + "\n");
-        rotation.exempt_unless_replaced_by(&contents);
+        let mut output = CommandOutput::from(summary(&path, &chain[chain.len() - 1].1) + "\n");
+        rotation.exempt_unless_replaced_by(&chain[0].1);
         for deleted in rotation.retain(count)? {
             output.line(&format!("deleted {}", deleted.display()));
         }
         Ok(output)
     }
 
-    async fn write(&self, client: &Client, prefix: Vec<u8>, out: impl Write) -> Result<Contents, CliError> {
-        let parts = client.list(prefix.clone()).strict().split(self.jobs.min(MAX_JOBS)).await?;
-        let mut manifest = Manifest { prefix, quorum: self.quorum.map(format_quorum), ..Manifest::default() };
+    /// Writes a full backup or, given the link that it starts with, an incremental one.
+    async fn write(
+        &self,
+        client: &Client,
+        prefix: Vec<u8>,
+        link: Option<Link>,
+        out: impl Write,
+    ) -> Result<Contents, CliError> {
+        let mut manifest = Manifest { prefix, quorum: self.quorum.map(format_quorum), link, ..Manifest::default() };
         if revisions::apply_to(&manifest.prefix) {
             manifest.revision_floor = Some(revisions::floor(client, 0).await?);
         }
-        let mut blocks = BlockWriter::new(out);
-        blocks.line(&dump_format::header(manifest.clone()))?;
-        let sink = Mutex::new(Sink { blocks, throttle: Throttle::new(self.rate), keys: 0 });
-        let mut highest = 0;
-        for part in try_join_all(parts.into_iter().map(|part| self.write_part(client, part, &sink))).await? {
-            highest = highest.max(part.highest_revision);
-            manifest.skipped.0.extend(part.skipped.0);
-        }
+        let sink = Mutex::new(Sink { blocks: BlockWriter::new(out), throttle: Throttle::new(self.rate), keys: 0 });
+        let highest = match manifest.link.clone() {
+            Some(link) => self.write_changes(client, &mut manifest, link, &sink).await?,
+            None => self.write_all(client, &mut manifest, &sink).await?,
+        };
         if let Some(floor) = &mut manifest.revision_floor {
             *floor = revisions::floor(client, highest.max(*floor)).await?;
         }
@@ -220,25 +242,71 @@ impl Create {
         Ok(Contents { keys, manifest })
     }
 
-    /// Saves a hash range, and returns its finished scan.
-    async fn write_part(
+    /// Writes the header and all keys. Returns the highest revision.
+    async fn write_all(
         &self,
         client: &Client,
-        part: Listing,
+        manifest: &mut Manifest,
         sink: &Mutex<Sink<impl Write>>,
-    ) -> Result<Entries, CliError> {
+    ) -> Result<u64, CliError> {
+        // The cursor comes before the listing, so that the next backup has every write that this one misses.
+        if self.is_strict()
+            && let Some(cursor) = Box::pin(changed_keys::current_cursor(client, &manifest.prefix)).await
+        {
+            sink.lock().await.blocks.comment = Some(serde_json::to_string(&chain::new_link(cursor, None)?)?);
+        }
+        sink.lock().await.blocks.line(&dump_format::header(manifest.clone()))?;
+        let parts = client.list(manifest.prefix.clone()).strict().split(self.jobs.min(MAX_JOBS)).await?;
         let options = ReadOptions { quorum: self.quorum, skip_unreadable: self.skip_unreadable };
-        let mut entries = Entries::open(client, part, options).await?;
-        while let Some(batch) = Box::pin(entries.next()).await.map_err(read_error)? {
-            let mut sink = sink.lock().await;
-            for (key, values) in &batch {
-                sink.throttle.admit(key, values).await;
-                sink.blocks.line(&dump_format::entry(key, values))?;
-                sink.keys += 1;
+        let write_part = async |part| write_entries(Entries::open(client, part, options).await?, sink).await;
+        let mut highest = 0;
+        for part in try_join_all(parts.into_iter().map(write_part)).await? {
+            highest = highest.max(part.highest_revision);
+            manifest.skipped.0.extend(part.skipped.0);
+        }
+        Ok(highest)
+    }
+
+    /// Writes the header and the keys that have changed since the link's cursor. Returns the highest revision.
+    async fn write_changes(
+        &self,
+        client: &Client,
+        manifest: &mut Manifest,
+        link: Link,
+        sink: &Mutex<Sink<impl Write>>,
+    ) -> Result<u64, CliError> {
+        sink.lock().await.blocks.line(&dump_format::changes_header(manifest.clone()))?;
+        let mut changed = ChangedKeys::open(client, &manifest.prefix, link.cursor).await?;
+        let mut highest = 0;
+        while let Some(keys) = changed.next().await? {
+            let parts = keys.chunks(keys.len() / self.jobs.clamp(1, MAX_JOBS) + 1);
+            let write_part =
+                |part: &[Key]| write_entries(Entries::of_keys(client, part.to_vec(), changed.quorum), sink);
+            for part in try_join_all(parts.map(write_part)).await? {
+                highest = highest.max(part.highest_revision);
             }
         }
-        Ok(entries)
+        manifest.link = Some(Link { cursor: changed.cursor, ..link });
+        Ok(highest)
     }
+
+    /// Returns whether the backup is certain to have every acknowledged write, as those in a chain must.
+    fn is_strict(&self) -> bool {
+        self.quorum.is_none() && !self.skip_unreadable
+    }
+}
+
+/// Saves all entries, and returns their finished scan.
+async fn write_entries(mut entries: Entries, sink: &Mutex<Sink<impl Write>>) -> Result<Entries, CliError> {
+    while let Some(batch) = Box::pin(entries.next()).await.map_err(read_error)? {
+        let mut sink = sink.lock().await;
+        for (key, values) in &batch {
+            sink.throttle.admit(key, values).await;
+            sink.blocks.line(&dump_format::entry(key, values))?;
+            sink.keys += 1;
+        }
+    }
+    Ok(entries)
 }
 
 /// The output that the scans of a backup share.
@@ -254,8 +322,13 @@ impl Restore {
             format::parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
         let ring = self.ring(&client).await?;
         let mut dump = DumpReader::open(file::open(&self.path)?)?;
-        if !is_stream(&self.path) && self.path.is_file() {
-            dump.manifest = file::verify(file::open(&self.path)?)?.manifest;
+        let mut chain = vec![];
+        if file::is_regular(&self.path) {
+            chain = chain::verify(&self.path, file::open(&self.path)?)?;
+            dump.manifest = chain[chain.len() - 1].1.manifest.clone();
+            dump.manifest.revision_floor = chain.iter().filter_map(|(_, link)| link.manifest.revision_floor).max();
+        } else if let Some(parent) = dump.manifest.parent() {
+            return Err(chain::stream_error(parent));
         }
         if let Some(note) = dump.manifest.quorum_note() {
             print_stderr(&format!("sloop: note: {note}"));
@@ -274,9 +347,23 @@ impl Restore {
                 && self.partitions.as_ref().is_none_or(|wanted| wanted.0.contains(&ring.partition(key).0))
         };
         let mut loader = Loader::new(client.clone(), keep, self.rate);
-        let loaded = loader.load(&mut dump, is_wanted).await;
+        // Only the last value of a key is written. With --keep, an earlier one would stay.
+        let last = chain::last_occurrences(&chain, is_wanted)?;
+        let is_restored_from = |index: usize| {
+            let last = &last;
+            let mut number = 0;
+            move |key: &Key| {
+                number += 1;
+                is_wanted(key) && last.get(key).is_none_or(|last| *last == (index, number))
+            }
+        };
         let hint = "The restore is incomplete: run it again for the rest. Writes in flight may still take effect";
-        loaded.map_err(|error| error.with_hint(hint))?;
+        chain.pop();
+        for (i, (path, _)) in chain.iter().enumerate() {
+            let mut ancestor = DumpReader::open(file::open(path)?)?;
+            loader.load(&mut ancestor, is_restored_from(i)).await.map_err(|error| error.with_hint(hint))?;
+        }
+        loader.load(&mut dump, is_restored_from(chain.len())).await.map_err(|error| error.with_hint(hint))?;
         // A stream reveals its final floor only now.
         wait_for_floor(&client, &dump.manifest, &prefix).await?;
         loader.stats.check()?;
@@ -309,5 +396,6 @@ fn summary(path: &Path, Contents { keys, manifest }: &Contents) -> String {
         prefix => format!(" that begin with \"{}\"", escape(prefix)),
     };
     let quorum = manifest.quorum_note().map(|note| format!("; {note}")).unwrap_or_default();
-    format!("{name} is {state}: {keys} keys{scope}{quorum}")
+    let since = manifest.parent().map(|parent| format!(" changed since {}", escape(parent.name.as_bytes())));
+    format!("{name} is {state}: {keys} keys{scope}{}{quorum}", since.unwrap_or_default())
 }

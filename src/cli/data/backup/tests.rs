@@ -276,3 +276,152 @@ async fn restores_keys_that_merges_pushed_over_the_limits() {
         client.put(key, "one more").context(WriteMode::Sibling).await.unwrap_err();
     }
 }
+
+async fn create_with(client: &Client, path: &Path, options: &[&str]) -> Result<String, CliError> {
+    let create = Create::from_args(&["create"], &[&[path.to_str().unwrap()], options].concat()).unwrap();
+    Ok(String::from_utf8(create.execute(client.clone()).await?.output.0).unwrap())
+}
+
+async fn create_since(client: &Client, path: &Path, old: &Path) -> Result<String, CliError> {
+    create_with(client, path, &["--since", old.to_str().unwrap()]).await
+}
+
+async fn all_entries(client: &Client) -> Vec<(Key, Vec<SavedValue>)> {
+    let mut entries = Entries::open(client, client.list(""), ReadOptions::default()).await.unwrap();
+    let mut all = vec![];
+    while let Some(batch) = entries.next().await.unwrap() {
+        all.extend(batch);
+    }
+    all
+}
+
+/// Creates a chain of three backups.
+async fn create_chain(client: &Client, [full, second, third]: &[PathBuf; 3]) {
+    client.put_many(["same", "changed", "deleted", "=deleted", "back"].map(|key| (key, "1"))).await;
+    create(client, full).await.unwrap();
+    client.put_many(["changed", "brief"].map(|key| (key, "2"))).await;
+    for key in ["deleted", "=deleted", "back"] {
+        client.delete(key).await.unwrap();
+    }
+    let output = create_since(client, second, full).await.unwrap();
+    assert!(output.contains("is complete: 5 keys changed since "), "{output}");
+    client.put_many(["changed", "back"].map(|key| (key, "3"))).await;
+    client.delete("brief").await.unwrap();
+    let output = create_since(client, third, second).await.unwrap();
+    assert!(output.contains("is complete: 3 keys changed since "), "{output}");
+}
+
+#[tokio::test]
+async fn restored_chain_equals_the_source() {
+    let (_source, from) = start_node().await;
+    let dir = tempfile::tempdir().unwrap();
+    let paths = ["full", "second", "third"].map(|name| dir.path().join(name));
+    create_chain(&from, &paths).await;
+    let all_partitions = format!("0-{}", from.info().await.unwrap().partitions - 1);
+    for options in [&[][..], &["--keep"], &["--partitions", &all_partitions]] {
+        let (_target, to) = start_node().await;
+        assert_eq!(restore(&to, &paths[2], options).await.unwrap(), "6 keys: 3 written, 3 unchanged\n");
+        assert_eq!(all_entries(&to).await, all_entries(&from).await, "{options:?}");
+    }
+
+    let (_target, to) = start_node().await;
+    restore(&to, &paths[0], &[]).await.unwrap();
+    let output = restore(&to, &paths[2], &["--yes", "--prefix", "d"]).await.unwrap();
+    assert_eq!(output, "1 keys: 1 written, 0 unchanged\n");
+    restore(&to, &paths[2], &["--yes"]).await.unwrap();
+    assert_eq!(all_entries(&to).await, all_entries(&from).await);
+}
+
+#[tokio::test]
+async fn broken_chain_restores_nothing() {
+    let (_source, from) = start_node().await;
+    let (_target, to) = start_node().await;
+    let dir = tempfile::tempdir().unwrap();
+    let paths = ["full", "second", "third"].map(|name| dir.path().join(name));
+    create_chain(&from, &paths).await;
+    let [full, second, third] = &paths;
+    let error = async || restore(&to, third, &["--yes"]).await.unwrap_err().message;
+
+    let stream = chain::verify(Path::new("-"), file::open(third).unwrap()).unwrap_err().message;
+    assert!(stream.contains("only the changes since second"), "{stream}");
+    let bytes = fs::read(second).unwrap();
+    fs::write(second, &bytes[..bytes.len() - 1]).unwrap();
+    assert!(error().await.contains("second: line 1: truncated"));
+    fs::write(second, bytes).unwrap();
+    fs::remove_file(full).unwrap();
+    assert!(error().await.contains("full: the file is missing"));
+    create(&from, full).await.unwrap();
+    assert!(error().await.contains("full: this is another backup"));
+    assert_eq!(all_entries(&to).await, []);
+}
+
+#[tokio::test]
+async fn incremental_backup_rejects_unsuitable_parents() {
+    let (node, client) = start_node().await;
+    let dir = tempfile::tempdir().unwrap();
+    let [full, carts, weak, old, new] = ["full", "carts", "weak", "old", "new"].map(|name| dir.path().join(name));
+    create(&client, &full).await.unwrap();
+    create_with(&client, &carts, &["--prefix", "cart:"]).await.unwrap();
+    create_with(&client, &weak, &["--skip-unreadable"]).await.unwrap();
+    // The first request asks for the cluster time.
+    node.inject(Fault::None).await;
+    node.inject(Fault::Reject(ServerError::ChangesDisabled { reason: "off".into() })).await;
+    create(&client, &old).await.unwrap();
+
+    for (parent, reason) in [(&carts, "has the prefix \"cart:\""), (&weak, "has no cursor"), (&old, "has no cursor")] {
+        let error = create_since(&client, &new, parent).await.unwrap_err().message;
+        assert!(error.contains(reason), "{error}");
+    }
+    let error = create_since(&client, &dir.path().join("sub/new"), &full).await.unwrap_err().message;
+    assert!(error.contains("use its directory"), "{error}");
+    assert!(!new.exists());
+}
+
+#[tokio::test]
+async fn full_backup_has_its_link_only_in_a_checked_comment() {
+    let (_node, client) = start_node().await;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("full");
+    create(&client, &path).await.unwrap();
+    let text = decompress(&path);
+    assert!(text.starts_with(r#"{"sloop":"dump","format":1,"#) && !text.contains("link"), "{text}");
+
+    let cursor = verify(&path).unwrap().manifest.link.unwrap().cursor;
+    let mut bytes = fs::read(&path).unwrap();
+    let index = bytes.windows(cursor.len()).position(|window| window == cursor.as_bytes()).unwrap();
+    bytes[index] ^= 1;
+    assert_eq!(file::verify(BlockReader::new(&bytes[..])).unwrap().manifest.link, None);
+}
+
+#[test]
+fn chain_format_is_stable() {
+    let golden = r#"{"sloop":"dump","format":2,"manifest":{"link":{"id":"2","cursor":"a","parent":{"id":"1","name":"x"}}}}
+{"key":"deleted","siblings":[]}
+{"keys":1,"manifest":{"link":{"id":"2","cursor":"b","parent":{"id":"1","name":"x"}}}}"#;
+    let Contents { keys, manifest } = file::verify(BlockReader::new(&compress(golden)[..])).unwrap();
+    assert_eq!(dump_format::trailer(keys, manifest), golden.lines().last().unwrap());
+
+    let mut full =
+        flate2::GzBuilder::new().comment(r#"6c03c0c4 {"id":"1","cursor":"a"}"#).write(vec![], Default::default());
+    full.write_all(GOLDEN.as_bytes()).unwrap();
+    let link = file::verify(BlockReader::new(&full.finish().unwrap()[..])).unwrap().manifest.link;
+    assert_eq!(link, Some(Link { id: "1".into(), cursor: "a".into(), parent: None }));
+}
+
+#[tokio::test]
+async fn rotation_keeps_the_ancestors_of_what_remains() {
+    let (_node, client) = start_node().await;
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let [named, parent, expired] = ["named", "2001-01-01T000000Z", "2001-01-02T000000Z"].map(|name| dir.join(name));
+    create(&client, &parent).await.unwrap();
+    create_since(&client, &named, &parent).await.unwrap();
+    create_since(&client, &expired, &parent).await.unwrap();
+    let paths = [3, 4, 5].map(|day| dir.join(format!("2001-01-0{day}T000000Z")));
+    create_chain(&client, &paths).await;
+
+    let output = create_with(&client, dir, &["--retain", "1", "--since", dir.to_str().unwrap()]).await.unwrap();
+    let expected = format!("0 keys changed since 2001-01-05T000000Z\ndeleted {}\n", expired.display());
+    assert!(output.ends_with(&expected), "{output}");
+    assert_eq!(names(dir).len(), 6);
+}

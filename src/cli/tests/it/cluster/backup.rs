@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
 use flate2::read::MultiGzDecoder;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use sloop_client::{Client, WriteMode};
 
 use super::test_cluster::TestCluster;
-use crate::command::{Run, sloop};
+use crate::command::{Finished, Run, sloop};
 use crate::harness::eventually;
 use crate::machine::{runtime, temp_dir};
 
@@ -117,4 +119,51 @@ fn backup_saves_what_a_minority_has() {
         !cluster.node(0).local_versions(&key).is_empty()
     });
     assert_eq!(saved(partial), surviving, "{}", verified.stderr);
+}
+
+#[test]
+#[ignore = "slow"]
+fn changes_reach_a_copy_and_an_incremental_backup_while_a_node_is_down() {
+    let mut source = TestCluster::new(3, &["--change-retention", "1h"]);
+    let target = TestCluster::new(1, &[]);
+    runtime().block_on(async { populate(&Client::connect(source.node(0).addr.to_string()).await.unwrap()).await });
+    let paths = ["saved", "monday", "tuesday"].map(|name| source.path(name));
+    let [saved, monday, tuesday] = paths.each_ref().map(|path| path.to_str().unwrap());
+    let follow = |source: &TestCluster| {
+        let mut changes = source.local.cli(0, &["changes", "--cursor-file", saved, "--follow"]);
+        let mut changes = changes.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut load = target.local.cli(0, &["load", "--save-cursor", saved]);
+        let load = load.stdin(changes.stdout.take().unwrap()).stderr(Stdio::piped()).spawn().unwrap();
+        (changes, load)
+    };
+    let dump = |cluster: &TestCluster| cluster.sloop(0, &["dump"]).ok();
+    source.sloop(0, &["backup", "create", monday]).ok();
+    target.sloop(0, &["changes"]).expect_error(2, "change_retention");
+
+    let (changes, mut load) = follow(&source);
+    eventually("the copy has all keys", || dump(&target) == dump(&source));
+    load.kill().unwrap();
+    load.wait().unwrap();
+    Finished::wait(changes).ok();
+
+    source.kill(2);
+    source.sloop(0, &["put", "key 1", "changed"]).ok();
+    source.sloop(0, &["del", "key 2"]).ok();
+    let (changes, load) = follow(&source);
+    eventually("the copy has the earlier changes", || dump(&target) == dump(&source));
+    source.sloop(0, &["put", "=new", "1"]).ok();
+    eventually("the copy has the later change", || dump(&target) == dump(&source));
+    kill_process(Pid::from_child(&changes), Signal::INT).unwrap();
+    Finished::wait(changes).expect_error(0, "1 of the nodes did not respond");
+    Finished::wait(load).ok();
+
+    target.sloop(0, &["backup", "create", tuesday, "--since", monday]).expect_error(2, "omit --since");
+    source.sloop(0, &["backup", "create", tuesday, "--since", monday]).ok();
+    assert!(entries(Path::new(tuesday)).len() < KEYS / 2);
+    assert_eq!(sloop(&["backup", "verify", tuesday]).run().ok().lines().count(), 2);
+    target.sloop(0, &["backup", "restore", monday, "--yes"]).ok();
+    let mut from_stream = target.local.cli(0, &["backup", "restore", "-", "--yes"]);
+    from_stream.stdin(File::open(tuesday).unwrap()).run().expect_error(5, "only the changes since monday");
+    target.sloop(0, &["backup", "restore", tuesday, "--yes"]).ok();
+    assert_eq!(dump(&target), dump(&source));
 }

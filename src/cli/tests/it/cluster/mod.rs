@@ -9,6 +9,7 @@ mod backup;
 mod bench;
 mod bootstrap;
 mod bulk;
+mod change_feed;
 mod connections;
 mod cores;
 mod corruption;

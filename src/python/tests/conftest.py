@@ -23,7 +23,7 @@ def new_directory(tmp_path_factory):
 @pytest.fixture(scope="session")
 def node(new_directory):
     """A single node with two cores."""
-    with local_cluster(new_directory(), 1, "--cores", "2") as [node]:
+    with local_cluster(new_directory(), 1, "--cores", "2", "--change-retention", "1h") as [node]:
         wait_until(lambda: sees(node, 1))
         yield node
 
@@ -51,8 +51,8 @@ def long_timeouts(request, monkeypatch):
     """Keeps a busy machine from looking like a failure, which would cause retries that a test does not expect."""
     monkeypatch.setattr("sloop._lock.WITHDRAWAL_TIMEOUT", LIMIT)
     if not request.node.get_closest_marker("detects_failures"):
-        for name in ["_core.PING_TIMEOUT", "_core.LINEARIZABLE_PING_TIMEOUT", "_pool.PING_TIMEOUT"]:
-            monkeypatch.setattr(f"sloop.{name}", LIMIT)
+        for name in ["_core.PING", "_core.LINEARIZABLE_PING", "_core.FEED_PING", "_pool.PING"]:
+            monkeypatch.setattr(f"sloop.{name}_TIMEOUT", LIMIT)
 
 
 @pytest.fixture(params=["blocking", "asyncio"])

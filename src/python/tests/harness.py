@@ -80,12 +80,21 @@ class Blocking:
     def __exit__(self, *exc_info):
         return self.__getattr__("__aexit__")(*exc_info)
 
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        try:
+            return self.__getattr__("__anext__")()
+        except StopAsyncIteration:
+            raise StopIteration from None
+
     def _wrap(self, value):
         if inspect.iscoroutine(value):
             value = asyncio.run_coroutine_threadsafe(value, self._loop).result()
         if inspect.isasyncgen(value):
             return self._wrap(_collect(value))
-        is_async = isinstance(value, (sloop.AsyncClient, sloop.AsyncLock, sloop.AsyncPipeline))
+        is_async = isinstance(value, (sloop.AsyncChanges, sloop.AsyncClient, sloop.AsyncLock, sloop.AsyncPipeline))
         return Blocking(value, self._loop) if is_async else value
 
 

@@ -127,6 +127,19 @@ def test_dead_connection_is_detected_quickly(size, seconds):
     assert time_of_failure(session) == pytest.approx(seconds, abs=0.01)
 
 
+def test_change_feed_leaves_a_shared_connection_early():
+    session = open_session()
+    get, feed = submit(session, _commands.get("a")), Exchange([_commands.changed_keys(b"", "")], 1000, 0.1, 0)
+    session.submit(feed)
+    due = 0
+    while feed.remaining:
+        now = due
+        session.data_to_send(now)
+        due = session.check_timeouts(now)
+    assert now == pytest.approx(0.35, abs=0.01) and isinstance(feed.responses[0], Unavailable)
+    assert get.remaining and not session.is_closed
+
+
 def test_slow_upload_is_not_a_failure():
     session = open_session()
     upload = submit(session, _commands.put("a", bytes(1_000_000)), timeout=1)
@@ -211,3 +224,19 @@ def test_failed_node_is_reconnected_after_a_backoff():
     assert (node_for(router, now=0.2), router.wanted) == ("a", [(Target("c", 0), Address("10.0.0.3", 7600))])
     router.on_open(*router.wanted.pop())
     assert node_for(router, now=0.2) == "c"
+
+
+def test_change_feed_has_a_standby_and_stays_with_it():
+    router, request = Router([Address("a", 7600)]), _commands.changed_keys(b"", "")
+    router.on_open(Target("a", 0), Address("a", 7600))
+    router.on_ring(new_ring(down="b"), "a", 0)
+    assert router.route(request, (), 0).target.node == "a"
+    [(standby, address)] = router.wanted
+    assert standby.node == "c"
+    router.on_open(standby, address)
+
+    router.on_close(Target("a", 0))
+    router.on_failure("a", 0)
+    assert router.route(request, (), 0) == (standby, False)
+    router.on_open(Target("a", 0), Address("a", 7600))
+    assert router.route(request, (), 60) == (standby, False)

@@ -1,22 +1,121 @@
 """Runs the examples in the documentation."""
 
+import os
 import re
+import subprocess
+import time
+from pathlib import Path
 
 import pytest
 
-from harness import REPOSITORY
+import sloop
+from harness import LIMIT, REPOSITORY, SLOOP, local_cluster, sees, wait_until
+from launcher import ENV
+
+CHANGES = "docs/concepts/changes.md"
+
+
+def examples(page, language):
+    """Returns the code blocks of a page, padded so that their line numbers are those in the page."""
+    text = (REPOSITORY / page).read_text()
+    blocks = list(re.finditer(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL))
+    assert blocks
+    return ["\n" * text.count("\n", 0, block.start(1)) + block[1] for block in blocks]
+
+
+def run_examples(page):
+    """Runs the Python examples of a page, of which later ones continue the earlier ones, and returns their names."""
+    scope = {"__name__": "__main__"}
+    for example in examples(page, "python"):
+        exec(compile(example, REPOSITORY / page, "exec"), scope)
+    return scope
 
 
 @pytest.mark.parametrize("page", ["docs/clients/python.md", "src/python/README.md"])
 def test_examples_run(page, node, secure_nodes, hosts, monkeypatch):
     hosts.update({"localhost": [node.ip], "sloop.internal": [secure_nodes[0].ip]})
     monkeypatch.chdir(secure_nodes[0].directory)
-    text = (REPOSITORY / page).read_text()
-    examples = list(re.finditer(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL))
-    assert examples
-    # Later examples continue the earlier ones.
-    scope = {"__name__": "__main__"}
-    for example in examples:
-        padding = "\n" * text.count("\n", 0, example.start(1))
-        exec(compile(padding + example[1], REPOSITORY / page, "exec"), scope)
-    scope["client"].close()
+    run_examples(page)["client"].close()
+
+
+@pytest.fixture
+def cache(node, hosts):
+    """The cache in the manual, once it follows the feed."""
+    hosts["localhost"] = [node.ip]
+    scope = run_examples(CHANGES)
+    with scope["client"]:
+        wait_until(lambda: scope["prices"].slots is not None)
+        yield scope["prices"]
+
+
+def test_cache_is_invalidated(cache, other, key, monkeypatch):
+    assert cache.get(key) is None
+    with monkeypatch.context() as patch:
+        patch.setattr(cache.client, "get", None)
+        assert cache.get(key) is None
+    other.put(f"price:{key}", "1")
+    wait_until(lambda: cache.get(key) == b"1")
+    other.delete(f"price:{key}")
+    wait_until(lambda: cache.get(key) is None)
+
+
+def test_cache_drops_a_fill_that_an_invalidation_overtakes(cache, other, key, monkeypatch):
+    def overtaken_get(name):
+        entry = other.get(name)
+        other.put(name, "new")
+        wait_until(lambda: name not in cache.slots)
+        return entry
+
+    with monkeypatch.context() as patch:
+        patch.setattr(cache.client, "get", overtaken_get)
+        assert cache.get(key) is None
+    assert cache.get(key) == b"new"
+
+
+def test_cache_does_not_wait_for_the_report_of_an_expiry(cache, other, key):
+    other.put(f"price:{key}", "1", expires_at=time.time() + 1)
+    wait_until(lambda: cache.get(key) == b"1" or not other.get(f"price:{key}"))
+    wait_until(lambda: cache.get(key) is None)
+
+
+def test_cache_starts_over_after_an_error(cache, other, key, monkeypatch):
+    def expire(_):
+        raise sloop.CursorExpired(51, 0, 0, "injected")
+
+    assert cache.get(key) is None
+    with monkeypatch.context() as patch:
+        patch.setattr(sloop.Changes, "__next__", expire)
+        wait_until(lambda: cache.slots is None)
+        assert cache.get(key) is None
+        other.put(f"price:{key}", "1")
+        assert cache.get(key) == b"1"
+        other.put(f"price:{key}", "2")
+    wait_until(lambda: cache.slots is not None)
+    assert cache.get(key) == b"2"
+
+
+def test_migration_copies_keys_and_then_changes(new_directory, tmp_path):
+    with (
+        local_cluster(new_directory(), 1, "--cores", "1", "--change-retention", "1h") as [old_node],
+        local_cluster(new_directory(), 1, "--cores", "1") as [new_node],
+        sloop.Client(old_node.ip, timeout=LIMIT) as old,
+        sloop.Client(new_node.ip, timeout=LIMIT) as new,
+    ):
+        wait_until(lambda: sees(old_node, 1) and sees(new_node, 1))
+        [command] = examples(CHANGES, "sh")
+        command = ["bash", "-o", "pipefail", "-c", command.replace("other:", f"{new_node.ip}:")]
+        path = f"{Path(SLOOP).absolute().parent}{os.pathsep}{ENV['PATH']}"
+        environment = ENV | {"PATH": path, "SLOOP_ADDR": f"{old_node.ip}:{old_node.port}"}
+
+        def migrate():
+            subprocess.run(command, cwd=tmp_path, env=environment, check=True, timeout=LIMIT)
+            entries = {key: new.get(key) for key in new.list()}
+            return {key: entry.value or entry.counters for key, entry in entries.items()}
+
+        old.pipeline().put("same", "1").put("deleted", "1").add("=sum").patch("cart", add={"n": 1}).execute()
+        assert migrate() == {b"same": b"1", b"deleted": b"1", b"=sum": b"1", b"cart": {b"n": 1}}
+
+        old.pipeline().put("added", "2").delete("deleted").add("=sum").patch("cart", add={"n": 1}).execute()
+        # A run that ignored the cursor would overwrite this.
+        new.put("same", "kept")
+        assert migrate() == {b"same": b"kept", b"added": b"2", b"=sum": b"2", b"cart": {b"n": 2}}

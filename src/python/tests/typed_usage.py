@@ -21,6 +21,11 @@ def blocking(client: sloop.Client) -> None:
     assert_type(client.get("key", quorum="local").value, bytes | None)
     assert_type(client.modify("key", Cart, lambda cart: cart.add("plums")), Cart)
     assert_type(client.pipeline().put("key", b"value", ttl=1).get("key"), sloop.Pipeline)
+    for page in client.changes("cart:", cursor="now"):
+        assert_type((len(page), page.cursor, page.complete), tuple[int, str, bool])
+        for key, entry in page:
+            assert_type(key, bytes)
+            assert_type(entry.fields if entry else None, dict[bytes, bytes] | None)
     # In strict mode, an unnecessary `ignore` is an error.
     client.put("key", 1)  # type: ignore[arg-type]
     client.put("key", "value", ex=60)  # type: ignore[call-arg]
@@ -30,6 +35,8 @@ def blocking(client: sloop.Client) -> None:
 async def asynchronous(client: sloop.AsyncClient) -> None:
     assert_type(await client.add("=key"), sloop.EditResult)
     assert_type([key async for key in client.list()], list[bytes])
+    assert_type([page async for page in client.changes(follow=False)], list[sloop.ChangePage])
+    assert_type(await anext(client.changes()), sloop.ChangePage)
     async with client.lock("=key") as lock:
         await lock.lost.wait()
     client.ping()  # type: ignore[unused-coroutine]

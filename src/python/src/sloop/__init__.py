@@ -11,6 +11,7 @@ are in seconds. Keys that start with "=" are linearizable: only they have revisi
 and locks.
 """
 
+from ._changes import ChangePage
 from ._config import DEFAULT_PORT
 from ._types import (
     Change,
@@ -28,14 +29,17 @@ from ._types import (
     WriteMode,
     WriteResult,
 )
-from .aio import AsyncClient, AsyncLock, AsyncPipeline
-from .client import Client, Lock, Pipeline
+from .aio import AsyncChanges, AsyncClient, AsyncLock, AsyncPipeline
+from .client import Changes, Client, Lock, Pipeline
 from .errors import (
     ArgumentError,
     ArgumentTypeError,
     AuthenticationError,
+    ChangesDisabled,
     ClientClosed,
+    CursorExpired,
     Error,
+    InvalidCursor,
     LockError,
     LockLost,
     PermissionDenied,
@@ -52,17 +56,23 @@ __all__ = [
     "DEFAULT_PORT",
     "ArgumentError",
     "ArgumentTypeError",
+    "AsyncChanges",
     "AsyncClient",
     "AsyncLock",
     "AsyncPipeline",
     "AuthenticationError",
     "Change",
+    "ChangePage",
+    "Changes",
+    "ChangesDisabled",
     "Client",
     "ClientClosed",
+    "CursorExpired",
     "Dot",
     "EditResult",
     "Entry",
     "Error",
+    "InvalidCursor",
     "Lock",
     "LockError",
     "LockLost",

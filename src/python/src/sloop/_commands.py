@@ -12,7 +12,7 @@ from typing import Any, Literal, TypeAlias, TypeVar, get_args
 
 from . import _protocol as wire
 from ._arguments import to_bytes, to_int, to_key, to_seconds, to_timeout, wrong_type
-from ._protocol import Page, Request, bytes16, bytes32
+from ._protocol import ChangedKeys, Page, Request, bytes16, bytes32
 from ._types import Data, Duration, EditResult, Entry, NodeInfo, Ring, VersionList, WriteMode, WriteResult
 from .errors import ArgumentError, ArgumentTypeError, PreconditionFailed
 
@@ -263,6 +263,19 @@ def page(
     head = wire.U16.pack(partition) + bytes16(prefix) + bytes16(after) + wire.U16.pack(limit)
     seconds = None if timeout is None else to_timeout(timeout)
     return Request(wire.KEYS, head, b"", _quorum(quorum), wire.SEND_TIME, seconds, partition=partition)
+
+
+def changed_keys(prefix: bytes, cursor: str) -> Request[ChangedKeys]:
+    """Asks for the keys that have changed since `cursor`."""
+    return Request(wire.CHANGES, bytes16(prefix) + bytes16(cursor.encode()), flags=wire.SEND_TIME, is_for_feed=True)
+
+
+def get_changed(key: bytes, quorum: int) -> Request[Entry]:
+    """Reads a key that the change feed has reported. `quorum` applies only if it is an ordinary key."""
+    request: Request[Entry] = Request(wire.GET, bytes16(key), key, flags=wire.SEND_TIME, is_for_feed=True)
+    if not request.is_linearizable:
+        request.quorum = quorum
+    return request
 
 
 def method_of(command: Callable[..., Any], method: F, returns: str | None = None) -> F:

@@ -35,6 +35,8 @@ OVERLOAD_BACKOFF_FACTOR = 4
 MAX_LINEARIZABLE_BACKOFF = 0.04
 # A retry on a linearizable key is always safe, so it may start sooner. A waiter would lose its place in the queue.
 LINEARIZABLE_PING_TIMEOUT = 0.1
+# A write must reach the change feed within a second, of which a node may spend 250 ms waiting for a paused member.
+FEED_PING_TIMEOUT = 0.1
 # A patch may apply twice if it is sent to a second node, so it stays with one that is merely slow.
 PATCH_PING_TIMEOUT = 2.0
 # A listing pipelines the requests for this many partitions, because even an empty one costs a round trip.
@@ -90,6 +92,15 @@ class _Call:
             node = target_of(self.connection).node
             self.tried = (node,) if node in self.tried else (*self.tried, node)
         return error.retryable and (bool(request.operation) or not self.may_have_written)
+
+
+def _missing_feature(request: Request[Any], features: int) -> str | None:
+    """Returns what a request needs that a node with these features cannot do."""
+    if request.kind == wire.PATCH and request.mode == wire.CLEAR_TTL and not features & wire.KEY_TTL:
+        return "clear the TTL of a key"
+    if request.kind == wire.CHANGES and not features & wire.CHANGE_FEED:
+        return "serve the change feed"
+    return None
 
 
 class Core:
@@ -167,6 +178,8 @@ class Core:
         ping_timeout = LINEARIZABLE_PING_TIMEOUT if is_linearizable and not waits else PING_TIMEOUT
         if any(call.request.kind == wire.PATCH for call in calls):
             ping_timeout = PATCH_PING_TIMEOUT
+        elif calls[0].request.is_for_feed:
+            ping_timeout = FEED_PING_TIMEOUT
         deadline = monotonic() + timeout
         backoff = MIN_BACKOFF
         while True:
@@ -211,9 +224,8 @@ class Core:
             try:
                 for call in calls:
                     call.connection = await pool.checkout(call.request, call.tried, deadline, held)
-                    clears_ttl = call.request.kind == wire.PATCH and call.request.mode == wire.CLEAR_TTL
-                    if clears_ttl and not call.connection.session.welcome.features & wire.KEY_TTL:
-                        message = "the node is too old to clear the TTL of a key: upgrade all nodes, and finalize that"
+                    if missing := _missing_feature(call.request, call.connection.session.welcome.features):
+                        message = f"the node is too old to {missing}: upgrade all nodes, and finalize that"
                         call.response = ServerError(wire.NOT_FINALIZED, 4, 3, message)
                         continue
                     groups.setdefault(call.connection, []).append(call)

@@ -18,7 +18,16 @@ from typing import Any
 from . import _commands
 from ._backend import Backend, Connection, Endpoint, Event
 from ._config import Address, Config
-from ._protocol import ANY_CORE, FIELDS, KEY_TTL, PROGRESS_REPORTS, TOO_MANY_CONNECTIONS, Request, handshake
+from ._protocol import (
+    ANY_CORE,
+    CHANGE_FEED,
+    FIELDS,
+    KEY_TTL,
+    PROGRESS_REPORTS,
+    TOO_MANY_CONNECTIONS,
+    Request,
+    handshake,
+)
 from ._routing import Router, Target
 from ._session import PING_TIMEOUT, PORT_HINT, PROBE_DELAY, Exchange
 from ._types import Ring
@@ -391,7 +400,7 @@ class Pool:
         return connection
 
     async def _connect(self, endpoint: Endpoint, core: int, timeout: float) -> Connection:
-        hello = handshake(self._config.token, core, PROGRESS_REPORTS | FIELDS | KEY_TTL)
+        hello = handshake(self._config.token, core, PROGRESS_REPORTS | FIELDS | KEY_TTL | CHANGE_FEED)
         try:
             connection = await self._backend.connect(endpoint, self._config.tls, hello, timeout)
         except ssl.SSLCertVerificationError as error:

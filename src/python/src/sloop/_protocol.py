@@ -21,7 +21,16 @@ from ._types import (
     WriteResult,
     revision_of,
 )
-from .errors import AuthenticationError, PermissionDenied, PreconditionFailed, ProtocolError, ServerError
+from .errors import (
+    AuthenticationError,
+    ChangesDisabled,
+    CursorExpired,
+    InvalidCursor,
+    PermissionDenied,
+    PreconditionFailed,
+    ProtocolError,
+    ServerError,
+)
 
 T = TypeVar("T")
 
@@ -34,16 +43,18 @@ PROGRESS_REPORTS = 2
 FIELDS = 4
 # The feature with which a node sends the expiry of a key's fields, and lets a patch clear it.
 KEY_TTL = 8
+# The feature with which a node serves the change feed.
+CHANGE_FEED = 16
 
 # Kinds of requests.
 GET, PUT, DELETE, SIBLINGS, KEYS, PING, INFO, RING, EDIT = 0x01, 0x02, 0x03, 0x04, 0x05, 0x07, 0x08, 0x0A, 0x0B
-PATCH = 0x0E
+PATCH, CHANGES = 0x0E, 0x0F
 WRITES = frozenset({PUT, PATCH, DELETE, EDIT})
-_WITH_OPTIONS = WRITES | {GET, KEYS}
+_WITH_OPTIONS = WRITES | {GET, KEYS, CHANGES}
 
 # Kinds of responses.
 READ_RESULT, WRITE_RESULT, VERSION_LIST, PAGE, PONG = 0x81, 0x82, 0x84, 0x85, 0x87
-NODE_INFO, RING_MAP, EDIT_RESULT, PROGRESS, ERROR = 0x88, 0x89, 0x8B, 0x8C, 0xFF
+NODE_INFO, RING_MAP, EDIT_RESULT, PROGRESS, CHANGED_KEYS, ERROR = 0x88, 0x89, 0x8B, 0x8C, 0x8F, 0xFF
 
 # Request options.
 STRICT, RETRY, STALENESS, TTL, EXPIRY, AFTER, SEND_TIME, WANTS_NAMES = 1, 2, 4, 8, 16, 32, 64, 128
@@ -67,6 +78,7 @@ _COUNTER = 2
 _APPLIED, _DEDUPLICATED = 1, 2
 _HAS_REPLICAS, _HAS_REGIONS = 1, 2
 _LOCAL_READS, _LOCAL_WRITES = 1, 2
+_HAS_MORE = 1
 
 # Error codes.
 ALREADY_EXPIRED = 6
@@ -76,10 +88,21 @@ OPERATION_AHEAD = 35
 NOT_FINALIZED = 37
 UNAUTHORIZED = 40
 PERMISSION_DENIED = 42
+INVALID_CURSOR = 50
+CURSOR_EXPIRED = 51
+CHANGES_DISABLED = 52
 TOO_MANY_CONNECTIONS = 103
 TOO_LATE = 105
 OPERATION_TOO_OLD = 108
 OPERATION_TOO_OLD_ON_RETRY = 206
+
+_ERROR_CLASSES = {
+    UNAUTHORIZED: AuthenticationError,
+    PERMISSION_DENIED: PermissionDenied,
+    INVALID_CURSOR: InvalidCursor,
+    CURSOR_EXPIRED: CursorExpired,
+    CHANGES_DISABLED: ChangesDisabled,
+}
 
 U16, U32, U64 = struct.Struct("<H"), struct.Struct("<I"), struct.Struct("<Q")
 _HEADER = struct.Struct("<IQB")
@@ -95,6 +118,7 @@ _WELCOME = struct.Struct("<HQ16sHHQHIII")
 _INFO = struct.Struct("<16sHHQHQQ")
 _RING = struct.Struct("<QQHB")
 _NODE = struct.Struct("<HHQ?")
+_CHANGED_KEYS = struct.Struct("<BBH")
 
 
 def bytes16(data: bytes) -> bytes:
@@ -134,6 +158,8 @@ class Request(Generic[T]):
     """The partition by which a listing is routed."""
     first_sent: float | None = None
     """When the first attempt was encoded, on the monotonic clock."""
+    is_for_feed: bool = False
+    """Whether the change feed waits for the response, so that the request must leave a paused node early."""
 
     @property
     def is_linearizable(self) -> bool:
@@ -184,6 +210,18 @@ class Page(NamedTuple):
     next: bytes
     """The key after which the next page starts, or empty on the partition's last page."""
     keys: list[bytes]
+
+
+class ChangedKeys(NamedTuple):
+    """The names of the keys that have changed between two cursors."""
+
+    keys: list[bytes]
+    cursor: str
+    has_more: bool
+    unresponsive: int
+    """The number of members whose logs were not read."""
+    quorum: int
+    """The R with which to get the ordinary keys, or 0 for the default."""
 
 
 @functools.lru_cache(maxsize=256)
@@ -243,6 +281,8 @@ class Reader:
             return None
         if kind == PAGE:
             return Page(_quorum_report(self.take(9), False), self.bytes16(), self.list_of(self.bytes16))
+        if kind == CHANGED_KEYS:
+            return self.changed_keys()
         if kind == VERSION_LIST:
             return VersionList(self.bytes32(), self.list_of(self.version))
         if kind == NODE_INFO:
@@ -297,14 +337,18 @@ class Reader:
         expires_at = expires_ms / 1000 or None
         return EditResult(applied, deduplicated, total, expires_at, revision, _quorum_report(report, True))
 
+    def changed_keys(self) -> ChangedKeys:
+        flags, quorum, unresponsive = self.unpack(_CHANGED_KEYS)
+        cursor = self.text16()
+        return ChangedKeys(self.list_of(self.bytes16), cursor, bool(flags & _HAS_MORE), unresponsive, quorum)
+
     def error(self) -> ServerError:
         code, first, second = self.unpack(_ERROR)
         message = self.text16()
         if code == PRECONDITION_FAILED:
             context = self.bytes32()
             return PreconditionFailed(code, first, second, message, context, revision_of(context))
-        cls = {UNAUTHORIZED: AuthenticationError, PERMISSION_DENIED: PermissionDenied}.get(code, ServerError)
-        return cls(code, first, second, message)
+        return _ERROR_CLASSES.get(code, ServerError)(code, first, second, message)
 
     def version(self) -> VersionInfo:
         fields = self.dot(), self.text16(), self.u64() / 1000 or None, self.u64() / 1000 or None, self.bytes16()

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from ._config import Address
 from ._hashing import core_of, partition_of
-from ._protocol import LOCAL_QUORUM, WRITES, Request
+from ._protocol import CHANGES, LOCAL_QUORUM, WRITES, Request
 from ._types import Ring, RingNode
 
 # Maximum number of cores with connections. Requests for other cores share the open connections.
@@ -80,6 +80,8 @@ class Router:
         another replica, or any node, which forwards the request. To write a linearizable key, the first live replica
         takes the place of the nearest, because it is the proposer.
         """
+        if request.kind == CHANGES:
+            self._want_standby(now)
         partition, needs_proposer, is_local = None, False, False
         if ring := self.ring:
             partition = partition_of(request.key, ring.partitions) if request.key else request.partition
@@ -211,6 +213,16 @@ class Router:
                     return Route(other, False)
         best = min(self._open, key=lambda target: objections(target.node), default=None)
         return Route(best, best is None or any(objections(best.node)))
+
+    def _want_standby(self, now: float) -> None:
+        """Asks for a connection to a second live node, which requests without a key would otherwise never open."""
+        live = [node for node in self._nodes.values() if node.up]
+        connected = {target.node for target in self._open}
+        if sum(node.name in connected for node in live) >= 2:
+            return
+        for node in sorted(live, key=lambda node: node.region != self._region):
+            if node.name not in connected and self._want(Target(node.name, 0), _advertised(node), now):
+                return
 
     def _want(self, target: Target, address: Address | None, now: float) -> bool:
         """Asks for a connection, one at a time for each node. Returns whether one is being opened."""

@@ -188,10 +188,16 @@ class Session:
             _, sent_at, position = self._ping
             timeout = max((exchange.ping_timeout for exchange in self._exchanges), default=PING_TIMEOUT)
             undelivered = min(max(position - self._delivered_bytes, 0), MAX_UNREPORTED_BYTES)
-            timeout += self.connect_time + undelivered / MIN_BANDWIDTH
-            due = max(sent_at, self.active_at) + timeout
+            expected_at = max(sent_at, self.active_at) + self.connect_time + undelivered / MIN_BANDWIDTH
+            due = expected_at + timeout
             if now >= due:
                 self.close("the node stopped responding")
+            # The change feed does not wait for the longer ping timeouts of other tasks that share the connection.
+            for exchange in [each for each in self._exchanges if each.requests[0].is_for_feed]:
+                if now >= expected_at + exchange.ping_timeout:
+                    self.cancel(exchange, "the node stopped responding")
+                else:
+                    due = min(due, expected_at + exchange.ping_timeout)
         else:
             due = self.active_at + PROBE_DELAY if self._in_flight else math.inf
         for exchange in list(self._exchanges):

@@ -11,6 +11,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from . import _commands
 from ._asyncio import AsyncioBackend
+from ._changes import BaseChanges, ChangePage
 from ._commands import Quorum
 from ._config import DEFAULT_TIMEOUT, Config
 from ._core import Core, Listing
@@ -20,7 +21,7 @@ from ._protocol import Request
 from ._types import Change, Data, Duration, Entry, M, WriteResult
 from .errors import ClientClosed, Error
 
-__all__ = ["AsyncClient", "AsyncLock", "AsyncPipeline"]
+__all__ = ["AsyncChanges", "AsyncClient", "AsyncLock", "AsyncPipeline"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -135,6 +136,12 @@ class AsyncClient:
             for key in keys:
                 yield key
 
+    def changes(
+        self, prefix: Data = b"", cursor: str | None = None, values: bool = True, follow: bool = True
+    ) -> AsyncChanges:
+        """Returns the pages of keys that have changed, for use with `async for`. See `Client.changes`."""
+        return AsyncChanges(self._get_core, prefix, cursor, values, follow)
+
     def pipeline(self) -> AsyncPipeline:
         """Returns an empty pipeline, which sends many requests without a task for each."""
         return AsyncPipeline(self._get_core)
@@ -169,6 +176,19 @@ class AsyncClient:
         self._state = backend, Core(self._config, backend)
         self._pid = os.getpid()
         return self._state
+
+
+class AsyncChanges(BaseChanges):
+    """An async iterator over the pages of the change feed. It can be continued after an exception or a cancellation."""
+
+    def __aiter__(self) -> AsyncChanges:
+        return self
+
+    async def __anext__(self) -> ChangePage:
+        page = await self._next_page()
+        if page is None:
+            raise StopAsyncIteration
+        return page
 
 
 class AsyncPipeline(BasePipeline):

@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from . import _commands
+from ._changes import BaseChanges, ChangePage
 from ._commands import Quorum
 from ._config import DEFAULT_TIMEOUT, Config
 from ._core import Core, Listing
@@ -20,7 +21,7 @@ from ._threads import ThreadBackend, run
 from ._types import Change, Data, Duration, Entry, M, WriteResult
 from .errors import ClientClosed
 
-__all__ = ["Client", "Lock", "Pipeline"]
+__all__ = ["Changes", "Client", "Lock", "Pipeline"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -166,6 +167,23 @@ class Client:
         while (keys := run(listing.next_page(self._get_core()))) is not None:
             yield from keys
 
+    def changes(
+        self, prefix: Data = b"", cursor: str | None = None, values: bool = True, follow: bool = True
+    ) -> Changes:
+        """Returns an iterator over pages of the keys that start with `prefix` and have changed.
+
+        A key may be reported more than once. Once the iterator has caught up, it polls 20 times per second, and yields
+        a page each time, even an empty one. Its errors include `CursorExpired`, `InvalidCursor` and `ChangesDisabled`.
+
+        Args:
+            prefix: The prefix of the keys. A cursor is valid only for the same prefix.
+            cursor: The `cursor` of the last page that you have applied, or "now" for the changes after the first page.
+                Without one, all existing keys come first.
+            values: Whether to get each key. Otherwise every entry is None.
+            follow: Whether to wait for further changes. Otherwise the first page that has caught up is the last.
+        """
+        return Changes(self._get_core, prefix, cursor, values, follow)
+
     def pipeline(self) -> Pipeline:
         """Returns an empty pipeline, which sends many requests without waiting for each response."""
         return Pipeline(self._get_core)
@@ -202,6 +220,19 @@ class Client:
                 if parent != pid and (inherited := self._cores.pop(parent, None)):
                     inherited.pool.close_inherited()
         return core
+
+
+class Changes(BaseChanges):
+    """An iterator over the pages of the change feed. After an exception, it can be continued without a gap."""
+
+    def __iter__(self) -> Changes:
+        return self
+
+    def __next__(self) -> ChangePage:
+        page = run(self._next_page())
+        if page is None:
+            raise StopIteration
+        return page
 
 
 class Pipeline(BasePipeline):

@@ -6,8 +6,11 @@ __all__ = [
     "ArgumentError",
     "ArgumentTypeError",
     "AuthenticationError",
+    "ChangesDisabled",
     "ClientClosed",
+    "CursorExpired",
     "Error",
+    "InvalidCursor",
     "LockError",
     "LockLost",
     "PermissionDenied",
@@ -107,6 +110,18 @@ class PreconditionFailed(ServerError):
         super().__init__(code, first, second, message)
         self.context = context
         self.revision = revision
+
+
+class InvalidCursor(ServerError):
+    """The cursor of a change feed is malformed, or is from another cluster or for another prefix."""
+
+
+class CursorExpired(ServerError):
+    """The changes since a cursor are no longer known. Start again without a cursor, into an empty copy."""
+
+
+class ChangesDisabled(ServerError):
+    """The change feed is off, because `change_retention` is not set on every node."""
 
 
 class LockError(Error):

@@ -22,6 +22,7 @@ mod nemesis;
 mod quiesce;
 mod topology;
 mod backups;
+mod consumer;
 pub mod torture;
 pub mod held_faults;
 

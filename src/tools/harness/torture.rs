@@ -1,8 +1,9 @@
 //! `sloop torture`: injects random faults into a local cluster, and checks the history of its clients.
 //!
 //! Up to two transient faults and one topology change overlap. The seed determines the faults and the numbers of cores,
-//! but not the timing of the processes. Backups are taken meanwhile. At the end, the cluster recovers, all keys are
-//! read through every node and backed up once more, and the history is checked.
+//! but not the timing of the processes. Backups are taken meanwhile, and a consumer follows the changes. At the end,
+//! the cluster recovers, all keys are read through every node and backed up once more, and the history and the
+//! consumer's copy are checked.
 //!
 //! A node loses its disk only after all replicas have converged, so with W = 2 every write survives on some replica.
 //! Only one disk is lost at a time, so a majority of the replicas of each linearizable key keep theirs.
@@ -15,6 +16,7 @@ use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
 use crate::clients::{GroupConfig, HistoryRecorder, OpCounts, RequestOptions};
+use crate::consumer::Consumer;
 use crate::cores::RandomCores;
 use crate::event_log::EventLog;
 use crate::faults::{FAULTS, TOPOLOGY_CHANGES};
@@ -25,8 +27,8 @@ use crate::{Error, POLL_INTERVAL, Result, TestRun};
 
 /// The options of all nodes, which share one machine. Anti-entropy runs often, and tombstones are garbage-collected
 /// even within a short run, though not before the last retry of a request.
-const NODE_FLAGS: &str =
-    "--no-pin --anti-entropy-interval 1s --tombstone-grace 30s --log-level info --cluster-secret torture";
+const NODE_FLAGS: &str = "--no-pin --anti-entropy-interval 1s --tombstone-grace 30s --change-retention 1h \
+                          --log-level info --cluster-secret torture";
 
 /// Number of clients for ordinary keys.
 const CLIENTS: u32 = 12;
@@ -140,15 +142,19 @@ pub(crate) fn cluster_config(program: PathBuf, dir: &Path, seed: u64) -> Cluster
 async fn inject_and_recover(run: &TestRun<'_>, config: &TortureConfig, rng: &mut Rng) -> Result<()> {
     start_nodes_and_clients(run, config).await?;
     run.start_timer(config.duration);
+    let mut consumer = Consumer::new(&config.dir);
     tokio::try_join!(
         run.inject_faults(rng.split()),
         run.inject_faults(rng.split()),
         run.inject_changes(config.nodes, rng.split()),
         run.take_backups(&config.dir),
+        consumer.follow(run, rng.split()),
         monitor(run),
     )?;
     run.log.progress("faults have ended, waiting for the cluster to recover")?;
     run.quiesce().await?;
+    let keys = consumer.check(run).await?;
+    run.log.progress(&format!("the copy of a consumer of changes equals a dump in {keys} keys"))?;
     match run.take_backup(&config.dir).await {
         Err(Error::Retryable(reason)) => {
             Err(Error::Failed(format!("the cluster is idle, but a backup failed: {reason}")))

@@ -1,0 +1,120 @@
+//! Keeps a copy of the cluster with `sloop changes`, which is killed every few seconds, and compares it with a dump.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use serde::Deserialize;
+use sloop_loadgen::workload::Rng;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use crate::{Error, Result, TestRun};
+
+/// The longest time for which a consumer runs before it is killed, in milliseconds.
+const MAX_LIFETIME_MS: u64 = 6_000;
+
+/// A line of a dump or of changes. All keys of the workloads are text.
+#[derive(Deserialize)]
+struct Line {
+    key: Option<String>,
+    cursor: Option<String>,
+    #[serde(default)]
+    siblings: Vec<serde_json::Value>,
+}
+
+/// The keys that have a value, each with its line.
+#[derive(Default)]
+struct Keys(BTreeMap<String, String>);
+
+impl Keys {
+    /// Applies the complete lines of `output`, and returns the last cursor in them.
+    fn apply(&mut self, output: &str) -> io::Result<Option<String>> {
+        let mut cursor = None;
+        for text in output.split_inclusive('\n').filter(|text| text.ends_with('\n')) {
+            let line: Line = serde_json::from_str(text)?;
+            match line.key {
+                Some(key) if line.siblings.is_empty() => _ = self.0.remove(&key),
+                Some(key) => _ = self.0.insert(key, text.trim_end().to_owned()),
+                None => cursor = line.cursor.or(cursor),
+            }
+        }
+        Ok(cursor)
+    }
+}
+
+/// A copy of the cluster, and the file with its cursor.
+pub(crate) struct Consumer {
+    copy: Keys,
+    cursor_file: PathBuf,
+    output_file: PathBuf,
+}
+
+impl Consumer {
+    /// Creates a consumer whose files are in `dir`.
+    pub(crate) fn new(dir: &Path) -> Consumer {
+        Consumer { copy: Keys::default(), cursor_file: dir.join("cursor"), output_file: dir.join("changes") }
+    }
+
+    /// Follows the changes until the run is over.
+    pub(crate) async fn follow(&mut self, run: &TestRun<'_>, mut rng: Rng) -> Result<()> {
+        while !run.is_over() {
+            let lifetime = Duration::from_millis(rng.below(MAX_LIFETIME_MS));
+            let mut process = self.command(run, &["--follow"])?.spawn()?;
+            // A consumer also exits if it starts while no node accepts connections.
+            if let Ok(status) = timeout(lifetime, process.wait()).await
+                && matches!(status?.code(), Some(1 | 2))
+            {
+                let stderr = process.wait_with_output().await?.stderr;
+                return Err(Error::Failed(format!("sloop changes: {}", String::from_utf8_lossy(&stderr).trim())));
+            }
+            process.kill().await?;
+            self.apply_output()?;
+        }
+        Ok(())
+    }
+
+    /// Catches up with an idle cluster, and checks the copy. Returns the number of keys that it has compared. A value
+    /// that has expired stays in the copy until it is collected, so keys with a TTL are left out.
+    pub(crate) async fn check(&mut self, run: &TestRun<'_>) -> Result<usize> {
+        let output = self.command(run, &[])?.spawn()?.wait_with_output().await?;
+        if !output.status.success() {
+            return Err(Error::Failed(format!("sloop changes: {}", String::from_utf8_lossy(&output.stderr).trim())));
+        }
+        self.apply_output()?;
+        let mut dump = Keys::default();
+        dump.apply(&run.run_cli(0, &["dump", "--addr", &addresses(run)]).await?)?;
+        let mut compared = 0;
+        for key in BTreeSet::from_iter(self.copy.0.keys().chain(dump.0.keys())) {
+            let (copied, dumped) = (self.copy.0.get(key), dump.0.get(key));
+            if copied == dumped {
+                compared += 1;
+            } else if !copied.is_some_and(|line| line.contains("AtMillis\":")) {
+                return Err(Error::Failed(format!("the consumer has {copied:?}, but a dump has {dumped:?}")));
+            }
+        }
+        Ok(compared)
+    }
+
+    fn command(&self, run: &TestRun<'_>, options: &[&str]) -> io::Result<Command> {
+        let mut command = Command::from(run.cluster.borrow().cli(0, &["changes", "--addr", &addresses(run)]));
+        command.arg("--cursor-file").arg(&self.cursor_file).args(options).kill_on_drop(true);
+        command.stdout(File::create(&self.output_file)?).stderr(Stdio::piped());
+        Ok(command)
+    }
+
+    fn apply_output(&mut self) -> io::Result<()> {
+        let output = fs::read(&self.output_file)?;
+        match self.copy.apply(&String::from_utf8_lossy(&output))? {
+            Some(cursor) => fs::write(&self.cursor_file, cursor),
+            None => Ok(()),
+        }
+    }
+}
+
+fn addresses(run: &TestRun<'_>) -> String {
+    Vec::from_iter(run.addresses().iter().map(ToString::to_string)).join(",")
+}

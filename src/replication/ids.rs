@@ -73,7 +73,7 @@ impl ClusterVersion {
     /// logs.
     pub const FOURTH: ClusterVersion = ClusterVersion(4);
 
-    /// The version of the previous release, below which this build runs in no cluster. It still reads older data.
+    /// The version of the previous release, and the oldest at which this build runs.
     pub const PREVIOUS: ClusterVersion = ClusterVersion::THIRD;
 
     /// The newest version that this build supports.
@@ -84,8 +84,8 @@ impl ClusterVersion {
         (ClusterVersion::FIRST..=ClusterVersion::LATEST).contains(&self)
     }
 
-    /// Whether an upgrade from the version to this build skips a release, and so cannot be a rolling one.
-    pub fn skips_a_release(self) -> bool {
+    /// Whether a cluster at the version must be upgraded and finalized with an earlier release first.
+    pub fn is_too_old(self) -> bool {
         self < ClusterVersion::PREVIOUS
     }
 }

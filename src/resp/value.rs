@@ -6,8 +6,8 @@
 //! entry      = score (f64), length (u8, or 255 and a u32), member
 //! string     = its bytes, after another MARKER if they begin with one
 //! ```
-//! Numbers are little-endian. Sorted sets need cluster version 2. Any other value that begins with MARKER is reserved
-//! for later types, and cannot be read as one of these.
+//! Numbers are little-endian. Any other value that begins with MARKER is reserved for later types, and cannot be read
+//! as one of these.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use sloop_wire::limits::MAX_VALUE_BYTES;

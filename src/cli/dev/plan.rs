@@ -178,16 +178,6 @@ impl ExistingData {
         let lost_members: BTreeSet<u16> = (0..MAX_NODES)
             .filter(|index| !with_data.contains(index) && members.contains(&NodeId::from_name(&node_name(*index))))
             .collect();
-        if let Some(&lost) = lost_members.first()
-            && states.iter().all(|state| state.members.version().skips_a_release())
-        {
-            return Err(CliError::failure(format!(
-                "{}: the data directory of {} is gone, and all nodes are needed to skip a release. Run the old \
-                 release's sloop dev once to restore it, or choose another --data-dir",
-                dir.display(),
-                node_name(lost)
-            )));
-        }
         let nodes = with_data.union(&lost_members).last().map_or(0, |last| last + 1);
         Ok(ExistingData { nodes, lost_members: lost_members.into_iter().map(usize::from).collect() })
     }

@@ -26,8 +26,7 @@ pub(crate) struct NodeReport {
     pub(super) corrupt: BTreeSet<u16>,
     /// The partitions in which the node does not vote on linearizable keys.
     pub(super) not_voting: BTreeSet<u16>,
-    /// What fails through the node because of its links. Absent if the node could not take over another's clients, and
-    /// in versions up to 0.2.0.
+    /// What fails through the node because of its links. Absent if the node could not take over another's clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) outage: Option<Outage>,
 }

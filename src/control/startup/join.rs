@@ -173,9 +173,9 @@ impl JoiningNode<'_> {
                 Err(error) => Err(error.to_string()),
             };
             if let Ok(version) = candidate.as_ref().map(|other| other.record.boot.max_version)
-                && version.skips_a_release()
+                && version.is_too_old()
             {
-                return Err(NodeRejection::SkippedRelease { version }.into());
+                return Err(NodeRejection::ClusterTooOld { version }.into());
             }
             let has_same_name = |other: &Candidate| {
                 other.record.name == self.candidate.record.name
@@ -377,44 +377,24 @@ mod tests {
         }
     }
 
-    /// Returns the node as a candidate that runs release 0.1.0.
-    fn first_release(node: &NewNode) -> Candidate {
-        let address = node.config.address;
+    #[tokio::test]
+    async fn bootstrap_with_a_node_that_is_too_old_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let [mut node, old] = ["n1", "n2"].map(|name| new_node(name, dir.path()));
+        let address = old.config.address;
+        node.config.join = vec![address.to_string()];
         let shard_map = ShardMap { count: 1, salt: 0 };
         let max_version = ClusterVersion::FIRST;
         let boot = BootInfo { count: 0, id: 0, address_version: 0, address, http: address, shard_map, max_version };
-        Candidate::new(MemberRecord::staged(node.config.name.as_str().into(), 0, 2, boot), 16)
-    }
-
-    /// Starts `node` with the seed `old`, which responds with `state`, and asserts that it fails with advice.
-    async fn assert_skips_a_release(mut node: NewNode, old: &NewNode, state: ClusterState) {
-        node.config.join = vec![old.config.address.to_string()];
-        let identity = (old.config.name.as_str(), local_identity(&old.config, None));
+        let state = Candidate::new(MemberRecord::staged("n2".into(), 0, 2, boot), 16).cluster_state();
+        let identity = ("n2", local_identity(&old.config, None));
         let sockets = (&old.sockets.0, &old.sockets.1);
         let server = BootstrapServer::new(sockets, identity, watch::channel(state).1, watch::channel(None).0).unwrap();
         let error = tokio::select! {
             plan = timeout(Duration::from_secs(60), node.plan()) => plan.unwrap().unwrap_err(),
             never = server.serve() => match never {},
         };
-        assert!(matches!(error, StartupError::Rejected(NodeRejection::SkippedRelease { .. })), "{error}");
-    }
-
-    #[tokio::test]
-    async fn bootstrap_that_skips_a_release_is_rejected() {
-        let dir = tempfile::tempdir().unwrap();
-        let [node, old] = ["n1", "n2"].map(|name| new_node(name, dir.path()));
-        assert_skips_a_release(node, &old, first_release(&old).cluster_state()).await;
-    }
-
-    #[tokio::test]
-    async fn new_cluster_is_not_forced_while_an_old_release_runs() {
-        let dir = tempfile::tempdir().unwrap();
-        let [mut node, old] = ["n1", "n2"].map(|name| new_node(name, dir.path()));
-        let ids = node.plan().await.unwrap().data_dir_ids;
-        DataDir::open(&node.config.data_dir, ids).unwrap().record_boot(1, &[]).unwrap();
-        node.config.force_new_cluster = Some("restore".to_owned());
-        let state = first_release(&old).bootstrap(&[], ids.cluster, ids.context_key, node.config.replication);
-        assert_skips_a_release(node, &old, state).await;
+        assert!(matches!(error, StartupError::Rejected(NodeRejection::ClusterTooOld { .. })), "{error}");
     }
 
     #[tokio::test]

@@ -2,7 +2,6 @@
 //! one, or rejoins its own if the members allow that.
 
 mod join;
-mod skipped_release;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -145,8 +144,8 @@ pub enum StartupError {
     SecretMismatch { address: SocketAddr },
 }
 
-/// Decides how the node starts, and returns the plan with a resolver for the seeds. A node that joins or skips a
-/// release waits indefinitely for the others, and serves them on the two sockets in the meantime.
+/// Decides how the node starts, and returns the plan with a resolver for the seeds. A joining node waits indefinitely
+/// for a member, and serves other nodes on the two sockets in the meantime.
 pub async fn plan(
     config: &StartupConfig,
     sockets: (&TcpListener, &UdpSocket),
@@ -160,11 +159,8 @@ pub async fn plan(
     let state = cluster_file::read(&config.data_dir)?.filter(|state| identity.is_some() || state.layout.is_some());
     if let Some(state) = &state {
         check_data_dir(config, state, identity.as_ref())?;
-        if state.members.version().skips_a_release() {
-            skipped_release::wait_for_members(config, state, &resolver, sockets).await?;
-        }
     }
-    let state = match (identity, state.map(PersistedState::upgraded)) {
+    let state = match (identity, state) {
         (None, None) => join::first_start(config, &mut resolver, sockets).await?,
         (None, Some(state)) => state,
         // Without the `cluster` file, the node knows neither the other members nor the formats of its data.
@@ -186,7 +182,7 @@ pub async fn plan(
 fn mark_old_image(path: &Path, mut state: PersistedState) -> Result<(), DataDirError> {
     let _lock = DataDir::open(path, new_cluster(state.partitions))?;
     // A previous process may have kept writing until just now, in which case the members were right to know more.
-    if cluster_file::read(path)?.map(PersistedState::upgraded).as_ref() != Some(&state) {
+    if cluster_file::read(path)?.as_ref() != Some(&state) {
         return Ok(());
     }
     state.mark_rolled_back();
@@ -197,17 +193,15 @@ fn mark_old_image(path: &Path, mut state: PersistedState) -> Result<(), DataDirE
 async fn force_new_cluster(config: &StartupConfig, label: &str, resolver: &mut Resolver) -> Result<(), StartupError> {
     let path = &config.data_dir;
     let Some((identity, state)) = DataDir::read_identity(path)?.zip(cluster_file::read(path)?) else { return Ok(()) };
-    let forked = state.fork(label).upgraded();
+    let forked = state.fork(label);
     if identity.cluster == forked.cluster {
         return Ok(());
     }
     // Otherwise an earlier attempt was interrupted between the two files.
     if state.cluster != forked.cluster {
         check_data_dir(config, &state, Some(&identity))?;
-        match check_rejoin(config, &identity, &state, resolver).await {
-            Ok(true) => return Err(StartupError::ClusterIsRunning),
-            Err(error @ StartupError::Rejected(NodeRejection::SkippedRelease { .. })) => return Err(error),
-            _ => {}
+        if let Ok(true) = check_rejoin(config, &identity, &state, resolver).await {
+            return Err(StartupError::ClusterIsRunning);
         }
     }
     let mut data_dir = DataDir::open(path, new_cluster(identity.partitions))?;

@@ -255,10 +255,9 @@ pub struct SenderState {
     pub is_restricted: bool,
     /// The partition's last garbage collection round for which the sender has drained, or 0 if there is none.
     pub gc_round: u32,
-    /// An upper bound on the current time, if the request is forwarded to a proposer. Needs cluster version 2.
+    /// An upper bound on the current time, if the request is forwarded to a proposer.
     pub time_upper_bound: Option<WallTime>,
-    /// Whether the sender forwards a request that was forwarded to it, so that the receiver must not do so again. Needs
-    /// cluster version 3.
+    /// Whether the sender forwards a request that was forwarded to it, so that the receiver must not do so again.
     pub is_second_hop: bool,
 }
 

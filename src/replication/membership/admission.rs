@@ -34,20 +34,20 @@ impl LastBoot {
     /// Checks whether the node may restart, given the cluster state that a running member has sent.
     ///
     /// # Errors
-    /// [`NodeRejection`] if the node was removed or replaced, is already running, or the directory is an old image.
-    /// An unsupported cluster version is reported last, because it does not keep a copy from starting a new cluster.
+    /// [`NodeRejection`] if the node was removed or replaced, is already running, the directory is an old image, or
+    /// the binary does not support the cluster version.
     pub fn check_restart(&self, state: &ClusterState) -> Result<(), NodeRejection> {
-        if let Some(record) = state.members.get(self.node) {
-            check_boot(record, self.data_dir_id, (self.boot_count, self.boot_id))?;
-            let name = record.name.to_string();
-            if is_running_elsewhere(state, record, self.address) {
-                return Err(NodeRejection::AlreadyRunning { name, address: record.boot.address });
-            }
-            if self.watermark < record.watermark.current || self.watermark == Watermark::ROLLED_BACK {
-                return Err(NodeRejection::OldImage { name });
-            }
+        upgrade::check_supported(state.members.version, ClusterVersion::LATEST)?;
+        let Some(record) = state.members.get(self.node) else { return Ok(()) };
+        check_boot(record, self.data_dir_id, (self.boot_count, self.boot_id))?;
+        let name = record.name.to_string();
+        if is_running_elsewhere(state, record, self.address) {
+            return Err(NodeRejection::AlreadyRunning { name, address: record.boot.address });
         }
-        upgrade::check_supported(state.members.version, ClusterVersion::LATEST)
+        if self.watermark < record.watermark.current || self.watermark == Watermark::ROLLED_BACK {
+            return Err(NodeRejection::OldImage { name });
+        }
+        Ok(())
     }
 }
 
@@ -73,17 +73,6 @@ impl PersistedState {
             own.watermark = Watermark::default();
         }
         PersistedState { cluster, members, ..self.clone() }
-    }
-
-    /// Raises the cluster version of an old data directory to the lowest at which this build runs. That is safe only if
-    /// no member of the same cluster still runs at the old version.
-    #[must_use]
-    pub fn upgraded(mut self) -> PersistedState {
-        self.members.version = self.members.version.max(ClusterVersion::PREVIOUS);
-        if let Some(own) = self.members.get_mut(self.me) {
-            own.min_version = own.min_version.max(ClusterVersion::PREVIOUS);
-        }
-        self
     }
 
     /// Records that this is an old image, so that it stays out of its cluster even if no member can be asked.
@@ -144,13 +133,16 @@ fn check_boot(
 /// [`NodeRejection::NameTaken`] if another node has the name. A node that is down releases its name if it is staged to
 /// be replaced, or is not in a layout. [`NodeRejection::TableFull`] if the name is new, and the member table already
 /// has [`MAX_NODES`] records. [`NodeRejection::UnsupportedVersion`] if the binary is too old, and
-/// [`NodeRejection::SkippedRelease`] if it is too new.
+/// [`NodeRejection::ClusterTooOld`] if it is too new.
 pub fn admit(
     name: &str,
     data_dir_id: u128,
     mut boot: BootInfo,
     state: ClusterState,
 ) -> Result<PersistedState, NodeRejection> {
+    if state.members.version.is_too_old() {
+        return Err(NodeRejection::ClusterTooOld { version: state.members.version });
+    }
     upgrade::check_supported(state.members.version, boot.max_version)?;
     upgrade::check_supported(upgrade::proposed(&state.members), boot.max_version)?;
     let me = NodeId::from_name(name);

@@ -42,7 +42,7 @@ pub struct Packet {
     pub payload: Bytes,
     /// Timestamps for measuring clock skew and round-trip times.
     pub timestamps: Timestamps,
-    /// The sender's lags. A packet has them from cluster version 3, unless the payload leaves no room.
+    /// The sender's lags, unless the payload leaves no room for them.
     pub lag_report: Option<LagReport>,
 }
 

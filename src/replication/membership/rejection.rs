@@ -84,9 +84,9 @@ pub enum NodeRejection {
     )]
     UnsupportedVersion { version: ClusterVersion, supported: ClusterVersion },
     #[error(
-        "the cluster runs at cluster version {version}, but this release shares a cluster only with the previous one: \
-         first run sloop 0.2 on all nodes, including this one, and run `sloop cluster finalize-upgrade`, or stop all \
-         nodes before you upgrade any (docs/operating/upgrade.md)"
+        "the other nodes run at cluster version {version}, but this release needs {} or later: upgrade them one \
+         release at a time, and run `sloop cluster finalize-upgrade` after each (docs/operating/upgrade.md)",
+        ClusterVersion::PREVIOUS
     )]
-    SkippedRelease { version: ClusterVersion },
+    ClusterTooOld { version: ClusterVersion },
 }

@@ -43,8 +43,5 @@ pub(super) fn accepted_by_all(members: &MemberTable) -> ClusterVersion {
 
 /// Checks that a binary that supports versions up to `supported` may enter a cluster that needs `version`.
 pub(super) fn check_supported(version: ClusterVersion, supported: ClusterVersion) -> Result<(), NodeRejection> {
-    if version.skips_a_release() {
-        return Err(NodeRejection::SkippedRelease { version });
-    }
     if version <= supported { Ok(()) } else { Err(NodeRejection::UnsupportedVersion { version, supported }) }
 }

@@ -63,7 +63,7 @@ pub enum PeerRequest {
     /// Fail the forwarded attempts of a waiting put, whose client has hung up. Answered by [`PeerResponse::Ack`].
     Withdraw { key: Key, operation: OperationNumber },
     /// Count the backlog of hints that the shard of this partition has for `target`, in all of its partitions. Answered
-    /// by [`PeerResponse::Backlog`]. Needs cluster version 2.
+    /// by [`PeerResponse::Backlog`].
     CountHints { partition: Partition, target: NodeId },
     /// Read the node's change log, through the shard of this partition. Answered by [`PeerResponse::Changes`]. Needs
     /// cluster version 4.
@@ -375,7 +375,7 @@ pub enum PeerResponse {
     /// For [`GcStep::Agree`], whether the receiver holds each key with the given digest. For every other step, one flag
     /// that says whether the step is complete. For [`GcStep::Fence`], a flag for each key follows it.
     Gc(Vec<bool>),
-    /// A vote for a prepare. Needs cluster version 2.
+    /// A vote for a prepare.
     Promise {
         /// The receiver's register, unless it has none or the same as the sender.
         register: Option<Arc<VersionSet>>,
@@ -542,8 +542,7 @@ pub enum Rejection {
     NoData,
     /// The peer has dropped corrupt keys of the partition, and is not a complete source until it has restored them.
     Restoring,
-    /// The peer must not store the partition or coordinate its requests, because it is not one of its holders. It also
-    /// rejects GC rounds with this reason before cluster version 2.
+    /// The peer must not store the partition or coordinate its requests, because it is not one of its holders.
     NotHolder,
     /// The peer has too many requests in progress, or postpones anti-entropy while it waits for its hints.
     Overloaded,

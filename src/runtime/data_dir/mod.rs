@@ -72,6 +72,19 @@ pub enum DataDirError {
         /// The cluster version that the file requires.
         version: u32,
     },
+    /// The directory is from before the previous release, or the upgrade to that release was never finalized.
+    #[error(
+        "{path} is at cluster version {version}, but this release needs {} or later: upgrade one release at a time, \
+         and run `sloop cluster finalize-upgrade` after each, or restore a backup into a new cluster \
+         (docs/operating/upgrade.md)",
+        ClusterVersion::PREVIOUS
+    )]
+    TooOld {
+        /// The directory.
+        path: PathBuf,
+        /// The version of its cluster.
+        version: ClusterVersion,
+    },
     /// The file is corrupt.
     #[error("{path} is corrupt ({reason}): treat the disk as lost (docs/operating/recover.md)")]
     Corrupt {

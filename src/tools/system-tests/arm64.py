@@ -21,7 +21,7 @@ sys.path.insert(0, str(SOURCES / "python/src"))
 import launcher  # noqa: E402
 import sloop  # noqa: E402
 
-RELEASES = sorted(path.parent for path in SOURCES.glob("cli/tests/releases/*/expected.json"))
+RELEASES = sorted(path.parent for path in SOURCES.glob("cli/tests/releases/*/cluster.tar.gz"))
 # The C library that the binary was linked against.
 LIBRARIES = Path("/usr/aarch64-linux-gnu/lib")
 GUEST_IP = "10.0.2.15"

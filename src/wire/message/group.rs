@@ -14,7 +14,7 @@ pub struct Group {
     pub key: Key,
     /// Up to [`MAX_GROUP_REQUESTS`] gets, puts and edits. Of their options, only the expiry applies.
     pub requests: Vec<Request>,
-    /// The group's part in an optimistic transaction, if any. Needs cluster version 3.
+    /// The group's part in an optimistic transaction, if any.
     pub watch: Option<Watch>,
     /// The id of the whole group, which makes retries safe.
     pub operation: Option<OperationId>,

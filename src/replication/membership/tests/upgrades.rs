@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::world::World;
 use super::{SEEDS, last_boot_of, seconds, try_join};
 use crate::ids::ClusterVersion;
-use crate::membership::{AdminCommand, CommandError, Input, LastBoot, MembershipEvent, NodeRejection};
+use crate::membership::{AdminCommand, CommandError, Input, MembershipEvent, NodeRejection};
 
 const OLD: ClusterVersion = ClusterVersion::PREVIOUS;
 const NEW: ClusterVersion = ClusterVersion(ClusterVersion::LATEST.0 + 1);
@@ -128,22 +128,9 @@ fn upgraded_copy_does_not_stop_the_original() {
 }
 
 #[test]
-fn restart_or_join_that_skips_a_release_is_rejected() {
-    let world = World::cluster(1, 3);
-    let mut state = world.cluster_state(1);
+fn cluster_that_is_too_old_cannot_be_joined() {
+    let mut state = World::cluster(1, 3).cluster_state(1);
     state.members.version = ClusterVersion::FIRST;
-    let rejection = NodeRejection::SkippedRelease { version: ClusterVersion::FIRST };
-    assert_eq!(last_boot_of(&world, 0).check_restart(&state), Err(rejection.clone()));
+    let rejection = NodeRejection::ClusterTooOld { version: ClusterVersion::FIRST };
     assert_eq!(try_join("new", ([127, 0, 0, 1], 7_700).into(), state), Err(rejection));
-}
-
-/// This rejection allows `force_new_cluster`, with which an operator can rehearse the upgrade on clones.
-#[test]
-fn clone_that_skips_a_release_is_rejected_as_a_clone() {
-    let world = World::cluster(1, 3);
-    let mut state = world.cluster_state(1);
-    state.members.version = ClusterVersion::FIRST;
-    let clone = LastBoot { address: ([127, 0, 0, 1], 9_999).into(), ..last_boot_of(&world, 0) };
-    let rejection = clone.check_restart(&state).unwrap_err();
-    assert!(matches!(rejection, NodeRejection::AlreadyRunning { .. }), "{rejection}");
 }

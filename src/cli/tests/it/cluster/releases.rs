@@ -1,4 +1,5 @@
-//! Reads the data directories and the backup of every release, which `tests/releases/generate.py` has recorded.
+//! Reads what `tests/releases/generate.py` has recorded: the backup of every release, and the data directories of those
+//! that this build can open.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -8,14 +9,16 @@ use flate2::read::GzDecoder;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use sloop_admin_api::scrub::ClusterScrubs;
+use sloop_replication::ids::ClusterVersion;
 
 use super::test_cluster::{MIXED_CORES, TestCluster};
 use crate::command::{Run, sloop};
-use crate::harness::{NodeBuilder, TestNode, base64, eventually, list_files, strings};
+use crate::harness::{NodeBuilder, TestNode, base64, eventually, list_files};
 use crate::redis::RedisClient;
 
-/// The CRC-32C of each release's files. Never change an entry: users have such data, so fix the code that reads it.
-const CHECKSUMS: &[(&str, u32)] = &[("0.1.0", 0xe6f54cc9), ("0.2.0", 0x5a24ce70), ("0.3.0", 0xb07c5bff)];
+/// The CRC-32C of each release's files. Users have such data, so fix the code that reads it instead of changing a file.
+/// An entry changes only once, when the release's data directories become too old and are deleted.
+const CHECKSUMS: &[(&str, u32)] = &[("0.1.0", 0xe165d292), ("0.2.0", 0x0d06ce7c), ("0.3.0", 0xb07c5bff)];
 
 /// The contents of `expected.json`.
 #[derive(Deserialize)]
@@ -105,6 +108,14 @@ fn releases() -> Vec<PathBuf> {
     releases
 }
 
+/// Returns the directory of each release whose data directories this build opens.
+fn recent_releases() -> Vec<PathBuf> {
+    let mut releases = releases();
+    releases.retain(|path| path.join("cluster.tar.gz").exists());
+    assert!(!releases.is_empty(), "tests/releases contains no data directories");
+    releases
+}
+
 /// Scrubs all nodes, and asserts that their files match their checksums, and their keys their Merkle trees.
 fn check_scrub(cluster: &TestCluster) {
     for node in cluster.nodes() {
@@ -150,39 +161,43 @@ fn recorded_cluster(release: &Path) -> TestCluster {
     cluster
 }
 
+/// Overwrites the cluster version in the member table of a data directory.
+fn set_cluster_version(data_dir: &Path, version: u16) {
+    // After the header, the cluster id, the context key, the number of partitions and the node id.
+    const OFFSET: usize = 12 + 16 + 16 + 2 + 8;
+    let path = data_dir.join("cluster");
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[OFFSET..OFFSET + 2].copy_from_slice(&version.to_le_bytes());
+    let end = bytes.len() - 4;
+    let checksum = crc32c::crc32c(&bytes[..end]);
+    bytes[end..].copy_from_slice(&checksum.to_le_bytes());
+    fs::write(&path, bytes).unwrap();
+}
+
 #[test]
-fn nodes_that_skip_a_release_wait_for_all_members_without_changing_their_data() {
-    let cluster = recorded_cluster(&releases()[0]);
-    let files = || list_files(&cluster.data_dir(0)).iter().map(|path| fs::read(path).unwrap()).collect::<Vec<_>>();
+fn data_that_is_too_old_is_rejected_and_unchanged() {
+    let mut cluster = recorded_cluster(&recent_releases()[0]);
+    // `sloop dev` starts with n1 too.
+    let data_dir = cluster.data_dir(1);
+    let version = ClusterVersion::PREVIOUS.0 - 1;
+    set_cluster_version(&data_dir, version);
+    let files = || Vec::from_iter(list_files(&data_dir).into_iter().map(|path| (fs::read(&path).unwrap(), path)));
     let before = files();
-    let n0 = cluster.spawn(0);
-    n0.wait_for_log("this upgrade skips a release");
-    let n1 = cluster.spawn(1);
-    n0.wait_for_log("waiting for n2:");
-    n1.wait_for_log("waiting for n2:");
-    assert!(files() == before, "the old release can no longer start");
+
+    let mut errors = vec![sloop(&["dev", "--data-dir"]).arg(cluster.path("")).run().expect_code(5).stderr];
+    errors.push(cluster.expect_failure_on(1, &data_dir).stderr);
+    cluster.set_flags(&["--force-new-cluster", "copy"]);
+    errors.push(cluster.expect_failure_on(1, &data_dir).stderr);
+    for error in errors {
+        assert!(error.contains(&format!("n1 is at cluster version {version}")), "{error}");
+        assert!(error.contains("one release at a time") && error.contains("restore a backup"), "{error}");
+    }
+    assert!(files() == before, "the data directory has changed");
 }
 
 #[test]
-fn node_that_skips_a_release_says_why_a_member_does_not_respond() {
-    let mut cluster = recorded_cluster(&releases()[0]);
-    let n0 = cluster.spawn(0);
-    cluster.local.config.flags = strings(&["--cluster-secret", "the-secret-of-another-cluster"]);
-    let _n1 = cluster.spawn(1);
-    n0.wait_for_log("its cluster_secret differs");
-}
-
-#[test]
-fn dev_does_not_wait_for_a_lost_node_to_skip_a_release() {
-    let cluster = recorded_cluster(&releases()[0]);
-    fs::remove_dir_all(cluster.data_dir(2)).unwrap();
-    let finished = sloop(&["dev", "--data-dir"]).arg(cluster.path("")).run();
-    finished.expect_error(5, "the data directory of n2 is gone, and all nodes are needed to skip a release");
-}
-
-#[test]
-fn cluster_starts_on_data_of_every_release() {
-    for release in releases() {
+fn cluster_starts_on_data_of_recent_releases() {
+    for release in recent_releases() {
         let expected = Expected::load(&release);
         // n2 still has values that were replaced or deleted while it was down. Its hints are counted before any
         // request, because reading a linearizable key can add one.

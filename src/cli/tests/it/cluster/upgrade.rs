@@ -90,31 +90,28 @@ impl LoadedCluster {
     }
 }
 
-/// A rolling upgrade is rejected and changes nothing, even if no member responds at first. One of the stopped cluster
-/// works.
-fn skip_a_release(mut cluster: TestCluster, old: &Path, new: &Path) {
-    cluster.sloop(0, &["put", "k", "value"]).ok();
+/// Checks that this build rejects the data and the cluster of a release that is too old, but serves its client.
+fn check_older_release(mut cluster: TestCluster, old: &Path, new: &Path) {
     cluster.stop(0);
     cluster.local.config.program = new.into();
     for data_dir in [cluster.data_dir(0), cluster.path("empty")] {
         let exit = cluster.expect_failure_on(0, &data_dir);
-        assert!(exit.stderr.contains("only with the previous one"), "{}", exit.stderr);
+        assert!(exit.stderr.contains("one release at a time"), "{}", exit.stderr);
     }
-    cluster.stop(1);
-    cluster.stop(2);
-    let alone = cluster.spawn(0);
-    alone.wait_for_log("this upgrade skips a release");
     cluster.local.config.program = old.into();
-    cluster.start(1);
-    assert!(alone.wait().stderr.contains("only with the previous one"));
     cluster.start(0);
-    cluster.stop(0);
-    cluster.stop(1);
-    cluster.local.config.program = new.into();
-    cluster.start_all();
-    cluster.wait_until_stable();
+    drop(cluster);
+
+    check_old_client(&mut TestCluster::new(3, &[]), old);
+}
+
+/// Writes and reads with the client of an old release, which the cluster's commands use from then on.
+fn check_old_client(cluster: &mut TestCluster, old: &Path) {
     cluster.local.config.program = old.into();
-    assert_eq!(cluster.sloop(1, &["get", "k"]).ok(), "value");
+    for key in ["old-client", "=old-client"] {
+        cluster.sloop(0, &["put", key, "value"]).ok();
+        assert_eq!(cluster.sloop(1, &["get", key]).ok().trim_end(), "value");
+    }
 }
 
 #[test]
@@ -127,8 +124,8 @@ fn upgrade_and_downgrade_fail_no_request() {
     let mut loaded = LoadedCluster::start(&old);
     let old_version = loaded.version(0);
     assert_eq!(loaded.redis(0, "HSET session user ann"), ":1");
-    if old_version < ClusterVersion::PREVIOUS {
-        return skip_a_release(loaded.verify(), &old, new);
+    if old_version.is_too_old() {
+        return check_older_release(loaded.verify(), &old, new);
     }
     for program in [new, &old, new] {
         loaded.rolling_restart(program);
@@ -153,12 +150,7 @@ fn upgrade_and_downgrade_fail_no_request() {
     let mut cluster = loaded.verify();
     assert_eq!(cluster.sloop(0, &["get", "cart"]).ok(), "apples=2\nn=4\n");
 
-    // The client of the old release still works.
-    cluster.local.config.program = old;
-    for key in ["old-client", "=old-client"] {
-        cluster.sloop(0, &["put", key, "value"]).ok();
-        assert_eq!(cluster.sloop(1, &["get", key]).ok().trim_end(), "value");
-    }
+    check_old_client(&mut cluster, &old);
     assert_eq!(cluster.sloop(0, &["get", "cart"]).ok(), "apples=2\nn=4\n");
 
     cluster.stop(0);

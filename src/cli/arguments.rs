@@ -14,6 +14,9 @@ use super::man;
 /// Maximum number of typing errors in a command for which the right one is suggested.
 const MAX_TYPOS: usize = 2;
 
+/// Commands that other stores have, and sloop's equivalents.
+const EQUIVALENTS: [(&str, &str); 2] = [("status", "cluster status"), ("watch", "changes --follow")];
+
 /// Parses a command line that includes the program name. Returns an [`EarlyExit`] if it is invalid, or if it only asks
 /// for text such as the help.
 pub(super) fn parse<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> Result<T, EarlyExit> {
@@ -57,6 +60,11 @@ fn resolve_command<T: FromArgs>(words: Vec<&str>) -> Result<Vec<&str>, EarlyExit
 fn unknown_command(word: &str, name: &str, group: &Help) -> String {
     if word.starts_with('-') {
         return format!("unexpected option {word}: options follow the command, and `{name} --help` lists the commands");
+    }
+    if name == "sloop"
+        && let Some((_, equivalent)) = EQUIVALENTS.iter().find(|(other, _)| *other == word)
+    {
+        return format!("unknown command {word:?}: did you mean `sloop {equivalent}`?");
     }
     let typos = |known: &str| strsim::osa_distance(&word.to_lowercase(), known);
     let is_similar = |known: &&str| typos(known) <= MAX_TYPOS || word.starts_with(known) || known.starts_with(word);
@@ -208,6 +216,8 @@ mod tests {
             ("gte a", "did you mean `sloop get`?"),
             ("delete a", "did you mean `sloop del`?"),
             ("cluster --http a:1 stat", "did you mean `sloop cluster status`?"),
+            ("status", "did you mean `sloop cluster status`?"),
+            ("watch a", "did you mean `sloop changes --follow`?"),
             ("frobnicate", "`sloop --help` lists the commands"),
             ("--addr a:1 get a", "options follow the command"),
             ("backup", "a command is missing"),

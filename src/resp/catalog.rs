@@ -56,6 +56,9 @@ pub(crate) fn reject<'a>(mut args: impl Iterator<Item = &'a [u8]>) -> Error {
     let Some(name) = find(command) else { return Error::unknown_command(&quote(command)) };
     let subcommand = args.next().unwrap_or_default();
     let both = format!("{} {}", quote(command), quote(subcommand));
+    if let Some(equivalent) = equivalent(name, subcommand) {
+        return Error::unsupported(format!("sloop lacks the command '{}', but {equivalent}", both.trim_end()));
+    }
     let lacks = |what: &str| Error::unsupported(format!("sloop lacks the command '{what}'"));
     match SUBCOMMANDS.iter().find(|(container, _)| *container == name) {
         Some((_, known)) if known.split(' ').any(|known| subcommand.eq_ignore_ascii_case(known.as_bytes())) => {
@@ -63,6 +66,17 @@ pub(crate) fn reject<'a>(mut args: impl Iterator<Item = &'a [u8]>) -> Error {
         }
         None if !PROBES.contains(&name) => lacks(&quote(command)),
         _ => Error::unknown_command(both.trim_end()),
+    }
+}
+
+/// Returns what sloop has in place of a command with which operators inspect Redis.
+fn equivalent(name: &str, subcommand: &[u8]) -> Option<&'static str> {
+    match name {
+        "client" if subcommand.eq_ignore_ascii_case(b"list") => {
+            Some("`sloop cluster connections` lists a node's clients")
+        }
+        "slowlog" => Some("a node logs the requests that exceed its slow_request_threshold"),
+        _ => None,
     }
 }
 
@@ -81,6 +95,18 @@ mod tests {
     fn every_supported_command_is_one_of_redis() {
         for id in CommandId::all().filter(|id| id.is_supported()) {
             assert!(find(id.name().split('|').next().unwrap().as_bytes()).is_some(), "{}", id.name());
+        }
+    }
+
+    #[test]
+    fn commands_for_operators_name_the_equivalent() {
+        for (line, equivalent) in [
+            ("CLIENT LIST", "`sloop cluster connections`"),
+            ("client list TYPE normal", "`sloop cluster connections`"),
+            ("SLOWLOG GET 10", "slow_request_threshold"),
+        ] {
+            let reply = reply(line).unwrap();
+            assert!(reply.starts_with("UNSUPPORTED ") && reply.contains(equivalent), "{reply}");
         }
     }
 

@@ -148,7 +148,8 @@ impl AppState {
     /// unsupported preconditions.
     fn identify(&self, request: &Request) -> Result<Option<Requester>> {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
-        if PUBLIC_PATHS.contains(&request.uri().path()) {
+        // A health check has no token, and must still learn that `/health` is the wrong path.
+        if PUBLIC_PATHS.contains(&request.uri().path()) || request.uri().path() == "/health" {
             return Ok(None);
         }
         let authenticator = self.node.authenticator.borrow();

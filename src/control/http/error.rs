@@ -16,6 +16,8 @@ use super::{BASE64, CONTEXT, Phase, context_header};
 pub(super) enum ApiError {
     #[error("not found")]
     NotFound,
+    #[error("not found: {advice}")]
+    WrongPath { advice: &'static str },
     #[error("method not allowed: see the Allow header")]
     MethodNotAllowed,
     #[error("the body exceeds {max} bytes: the maximum value size is 10 MiB")]
@@ -68,6 +70,7 @@ impl ApiError {
                 StatusCode::NOT_FOUND
             }
             ApiError::CommandRejected(CommandError::Invalid { .. }) => StatusCode::BAD_REQUEST,
+            ApiError::WrongPath { .. } => StatusCode::NOT_FOUND,
             ApiError::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             ApiError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             ApiError::BodyTimeout { .. } | ApiError::BodyTooSlow => StatusCode::REQUEST_TIMEOUT,

@@ -44,7 +44,7 @@ use std::sync::Arc;
 pub use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::header::CONNECTION;
-use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::{MethodRouter, get, post};
@@ -168,7 +168,7 @@ pub fn router(node: NodeContext) -> Router {
         router = router.route(path, methods);
     }
     router
-        .fallback(async || ApiError::NotFound)
+        .fallback(handle_other_path)
         .method_not_allowed_fallback(handle_other_method)
         .layer(from_fn_with_state(Arc::clone(&state), authenticate_and_revalidate))
         .with_state(state)
@@ -189,6 +189,17 @@ pub fn add_connection_close(router: Router) -> Router {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         response
     }))
+}
+
+/// Handles unknown paths. For those that other stores have, the error names sloop's equivalent.
+async fn handle_other_path(uri: Uri) -> ApiError {
+    let advice = match uri.path() {
+        "/health" => "use /health/ready for a load balancer, or /health/live to check that the process responds",
+        "/version" => "/admin/info has the version",
+        "/kv" => "use /kv/?prefix=PREFIX to list keys, or /kv/KEY for one key",
+        _ => return ApiError::NotFound,
+    };
+    ApiError::WrongPath { advice }
 }
 
 /// Handles `OPTIONS` and unsupported methods. axum adds the `Allow` header.

@@ -303,10 +303,22 @@ async fn only_health_checks_work_without_the_token() {
 #[tokio::test]
 async fn unknown_paths_return_404() {
     let server = TestServer::start(None).await;
-    for path in ["/kv", "/nothing", "/admin/anti-entropy"] {
+    for path in ["/nothing", "/admin/anti-entropy"] {
         let response = server.get(path).await;
         assert_eq!((response.status, response.error().as_str()), (StatusCode::NOT_FOUND, "not found"), "{path}");
     }
+}
+
+#[tokio::test]
+async fn paths_of_other_stores_name_the_equivalent() {
+    let server = TestServer::start(None).await;
+    for (path, ours) in [("/health", "/health/ready"), ("/version", "/admin/info"), ("/kv?prefix=a", "/kv/?prefix=")] {
+        let response = server.get(path).await;
+        assert_eq!(response.status, StatusCode::NOT_FOUND, "{path}");
+        assert!(response.error().contains(ours), "{path}: {}", response.error());
+    }
+    let secured = TestServer::start(Some("secret")).await;
+    secured.with_token(None).get("/health").await.assert_error(StatusCode::NOT_FOUND, "/health/ready");
 }
 
 #[tokio::test]

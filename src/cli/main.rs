@@ -16,9 +16,13 @@ const PURGE_DELAY_MS: c_long = 10;
 /// page, and the reader threads constantly free each other's blocks.
 const RETAINED_FULL_PAGES: c_long = 0;
 
-fn main() -> ExitCode {
+fn configure_allocator() {
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, PURGE_DELAY_MS);
     mimalloc::option_set(mimalloc::sys::mi_option_page_full_retain, RETAINED_FULL_PAGES);
+}
+
+fn main() -> ExitCode {
+    configure_allocator();
     sloop_cli::main(std::env::args_os())
 }
 
@@ -39,6 +43,7 @@ mod tests {
         const CACHE_BYTES: usize = 32 << 20;
         const BLOCK_BYTES: usize = 4_096;
 
+        super::configure_allocator();
         let before = resident_bytes();
         let (sender, caches) = mpsc::channel();
         let measured = Barrier::new(THREADS + 1);

@@ -297,6 +297,15 @@ fn tiers(file: &File) -> Vec<String> {
         .collect()
 }
 
+/// The tests of a target with `test = false` would never run. Only the fuzz targets need that setting.
+fn untested_targets(file: &File) -> Vec<String> {
+    if !file.path.ends_with("Cargo.toml") || file.is_under(&["fuzz/"]) {
+        return vec![];
+    }
+    let disabled = file.lines().filter(|(_, line)| *line == "test = false");
+    disabled.map(|(line_number, _)| file.violation(line_number, "a target's tests are disabled")).collect()
+}
+
 fn sleeps(file: &File) -> Vec<String> {
     let lines: Vec<&str> = file.text.lines().collect();
     let mut violations = vec![];
@@ -469,6 +478,12 @@ fn no_markers_of_unfinished_work() {
 fn every_ignored_test_has_a_tier() {
     assert_holds(tiers);
     assert_can_fail(tiers, "src/a.rs", "#[ignore = \"flaky\"]\n", "#[ignore = \"needs root\"]\n");
+}
+
+#[test]
+fn every_target_is_tested() {
+    assert_holds(untested_targets);
+    assert_can_fail(untested_targets, "src/a/Cargo.toml", "test = false\n", "doctest = false\n");
 }
 
 #[test]

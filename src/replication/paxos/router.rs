@@ -17,7 +17,7 @@ use std::time::Duration;
 use sloop_hedging::distance::SAMPLE_INTERVAL;
 use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::message::{OperationNumber, Outcome, Refusal, Reply, Request, SendTime, ServerError};
-use sloop_wire::request::request_bytes;
+use sloop_wire::request::{MAX_BATCH_BYTES, request_bytes};
 use sloop_wire::ring::Partition;
 use sloop_wire::timeouts::{BYPASS_DELAY, PING_INTERVAL, ROUTE_RETRY_DELAY, YIELD_TIME};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
@@ -121,7 +121,7 @@ impl Router {
         forwarder: Option<SenderState>,
     ) {
         let bytes = proposal_bytes(&request);
-        if let Err(error) = request.validate() {
+        if let Err(error) = request.validate().and_then(|()| check_group_size(&request)) {
             return state.reply(reply_to.requester, Err(error));
         }
         if let Requester::Client(_) = reply_to.requester
@@ -577,6 +577,19 @@ fn recent_winner(state: &ShardState, partition: Partition) -> Option<ActorId> {
     state.ballots.ended(partition).filter(|ended| state.now.instant.since(ended.at) < YIELD_TIME)?.outbid_by
 }
 
+/// Rejects a group that could not be forwarded in one frame. Other requests are limited by the size of a value.
+fn check_group_size(request: &Request) -> Result<(), ServerError> {
+    let Request::Group(group) = request else { return Ok(()) };
+    let bytes: usize = group.requests.iter().map(request_bytes).sum();
+    if bytes > MAX_BATCH_BYTES {
+        let reason = format!(
+            "the operations on one key take {bytes} bytes, but the limit is {MAX_BATCH_BYTES}: send fewer at once"
+        );
+        return Err(ServerError::Malformed { reason });
+    }
+    Ok(())
+}
+
 /// Returns what a request counts against the memory for proposals. Waiters are small, and limited by their number.
 fn proposal_bytes(request: &Request) -> usize {
     if request.may_wait() { 0 } else { request.value_bytes() }
@@ -590,4 +603,22 @@ fn set_id(request: &mut Request, id: OperationNumber) {
 
 fn needs_space(request: &Request) -> bool {
     request.is_write() && !request.may_shrink()
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_wire::message::{Change, Edit, Group};
+
+    use super::*;
+
+    #[test]
+    fn group_must_fit_in_a_frame() {
+        let key = Key::new(vec![b'='; 1_000]).unwrap();
+        let delete = Request::Edit(Edit::new(key.clone(), Change::Delete));
+        let max_count = MAX_BATCH_BYTES / request_bytes(&delete);
+        for (count, fits) in [(max_count, true), (max_count + 1, false)] {
+            let group = Group::new(key.clone(), vec![delete.clone(); count], None);
+            assert_eq!(check_group_size(&Request::Group(group)).is_ok(), fits, "{count} requests");
+        }
+    }
 }

@@ -2,7 +2,6 @@
 
 use super::{Request, RequestOptions, ServerError, malformed};
 use crate::limits::MAX_GROUP_REQUESTS;
-use crate::request::{MAX_BATCH_BYTES, request_bytes};
 use crate::types::{Key, OperationId};
 
 /// Apply requests to a linearizable key in order, with nothing in between. One that fails does not undo the others.
@@ -44,11 +43,9 @@ impl Group {
 
     pub(super) fn validate(&self) -> Result<(), ServerError> {
         let count = self.requests.len();
-        let bytes: usize = self.requests.iter().map(request_bytes).sum();
-        if count > MAX_GROUP_REQUESTS || bytes > MAX_BATCH_BYTES {
+        if count > MAX_GROUP_REQUESTS {
             return Err(malformed(format!(
-                "{count} operations on one key take {bytes} bytes, but the limits are {MAX_GROUP_REQUESTS} and \
-                 {MAX_BATCH_BYTES} bytes: send fewer at once"
+                "there are {count} operations on one key, but the limit is {MAX_GROUP_REQUESTS}: send fewer at once"
             )));
         }
         for request in &self.requests {

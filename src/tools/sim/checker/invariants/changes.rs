@@ -103,9 +103,10 @@ impl Changes {
                 self.created_at.entry(version.dot).or_insert(now);
             }
         }
-        // Garbage collection drops expired values without a new version.
-        let stored = model.nodes[node].data.get(&append.key);
-        let may_expire = stored.is_some_and(|stored| stored.as_slice().iter().any(|one| one.expires_at().is_some()));
+        // Garbage collection drops expired values and fields without a new version.
+        let may_expire = model.nodes[node].data.get(&append.key).is_some_and(|stored| {
+            stored.has_expiring_fields() || stored.as_slice().iter().any(|version| version.expires_at().is_some())
+        });
         if let Some(changed) = &mut self.changed
             && (is_new || may_expire)
         {

@@ -9,7 +9,7 @@ use super::test_cluster::TestCluster;
 use crate::command::Finished;
 use crate::harness::eventually;
 
-const FLAGS: [&str; 2] = ["--change-retention", "1h"];
+pub(super) const FLAGS: [&str; 2] = ["--change-retention", "1h"];
 
 /// Runs `sloop changes` from the saved cursor.
 fn changes(cluster: &TestCluster, via: usize) -> Finished {
@@ -17,7 +17,7 @@ fn changes(cluster: &TestCluster, via: usize) -> Finished {
 }
 
 /// Returns the keys that have changed, and saves the cursor. Runs until all nodes have responded.
-fn catch_up(cluster: &TestCluster, via: usize) -> BTreeSet<String> {
+pub(super) fn catch_up(cluster: &TestCluster, via: usize) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
     eventually("all nodes report their changes", || {
         let finished = changes(cluster, via);

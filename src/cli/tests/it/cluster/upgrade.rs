@@ -6,6 +6,7 @@ use sloop_harness::ClientWorkload;
 use sloop_harness::clients::{ClientGroup, GroupConfig};
 use sloop_replication::ids::ClusterVersion;
 
+use super::change_feed;
 use super::test_cluster::TestCluster;
 use crate::harness::{SLOOP, eventually};
 use crate::recorder::Recorder;
@@ -138,7 +139,9 @@ fn upgrade_and_downgrade_fail_no_request() {
 
     loaded.cluster.admin(0, &["finalize-upgrade", "--yes"]);
     eventually("all nodes use the new formats", || (0..3).all(|index| loaded.version(index) == ClusterVersion::LATEST));
+    loaded.cluster.set_flags(&change_feed::FLAGS);
     loaded.rolling_restart(new);
+    assert!(change_feed::catch_up(&loaded.cluster, 0).contains("=db0/session"));
     loaded.grow();
     assert_eq!(loaded.redis(3, "ZADD scores 2 ann 1 bob"), ":2");
     for index in 0..4 {
@@ -149,11 +152,14 @@ fn upgrade_and_downgrade_fail_no_request() {
     }
     let mut cluster = loaded.verify();
     assert_eq!(cluster.sloop(0, &["get", "cart"]).ok(), "apples=2\nn=4\n");
+    let changed = change_feed::catch_up(&cluster, 3);
+    assert!(changed.contains("cart") && changed.contains("=db0/scores"), "{changed:?}");
 
     check_old_client(&mut cluster, &old);
     assert_eq!(cluster.sloop(0, &["get", "cart"]).ok(), "apples=2\nn=4\n");
 
     cluster.stop(0);
+    cluster.set_flags(&[]);
     if old_version == ClusterVersion::LATEST {
         cluster.start(0);
     } else {

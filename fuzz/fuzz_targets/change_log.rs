@@ -14,7 +14,7 @@ use sloop_replication::ids::{LogId, Lsn};
 use sloop_replication::io::{Append, Mutation};
 use sloop_replication::ring::View;
 use sloop_store::FlushedPositions;
-use sloop_store::changes::{ChangeLog, ChangedCommit, SimFiles};
+use sloop_store::changes::{ChangeLog, CommitKeys, SimFiles};
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{CoreId, Key, WallTime};
 
@@ -38,7 +38,7 @@ impl Node {
         let mutation = Mutation::merge(&key, None, Arc::clone(&versions), versions);
         let append = Append { lsn: Lsn(self.lsn), key: key.clone(), mutation };
         let log = LogId { start: self.boot, core: CoreId(0) };
-        self.log.append(&ChangedCommit::of_appends(log, &[append], &self.view, self.now));
+        self.log.append(&CommitKeys::of_appends(log, &[append], &self.view, self.now));
         self.unread[1].insert(key);
     }
 

@@ -169,7 +169,7 @@ impl Changes {
     async fn collect_keys(&mut self) -> Result<()> {
         let mut cursor = self.cursor.clone();
         if cursor.len() > MAX_CURSOR_BYTES {
-            let reason = format!("the cursor is malformed: it has {} bytes, and so is too long", cursor.len());
+            let reason = format!("the cursor has {} bytes, but the maximum is {MAX_CURSOR_BYTES}", cursor.len());
             return Err(ServerError::InvalidCursor { reason }.into());
         }
         if !self.prefix.is_empty() {

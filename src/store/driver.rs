@@ -20,7 +20,7 @@ use sloop_wire::message::{Outcome, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{ActorId, Instant, Key, Now};
 
-use super::changes::ChangedCommit;
+use super::changes::CommitKeys;
 use super::engine::{Engine, Lookup};
 use super::wal::WalWrite;
 use crate::UnflushedKey;
@@ -227,9 +227,9 @@ impl ShardDriver {
 
     /// Returns the keys that the group commit in flight changes. The caller passes them to the change log after
     /// [`ShardDriver::on_written`], and before the next input.
-    pub fn changed_keys(&self) -> ChangedCommit {
+    pub fn changed_keys(&self) -> CommitKeys {
         let (log, appends) = self.engine.writing();
-        ChangedCommit::of_appends(log, appends, self.shard.view(), self.shard.cluster_time())
+        CommitKeys::of_appends(log, appends, self.shard.view(), self.shard.cluster_time())
     }
 
     /// Completes a group commit. Its records become visible to readers before the shard acknowledges them.

@@ -29,7 +29,7 @@ impl CursorFile {
         let lock = File::create(&lock_path).map_err(CliError::for_path(&lock_path))?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => {
-                CliError::failure(format!("another load saves its cursor in {}: wait for it", path.display()))
+                CliError::failure(format!("{} is locked by another load: wait for it to finish", path.display()))
             }
             TryLockError::Error(error) => CliError::for_path(&lock_path)(error),
         })?;

@@ -1,8 +1,8 @@
 //! The coordinator of a request for changes (docs/internals/changes.md).
 //!
 //! It asks every member for the next keys in its change log, and returns their union. The consumer then gets those keys
-//! from a majority. Each replica logs a write once it is readable there, so the gets that follow the last majority of
-//! these reports all see it. A minority of the logs may therefore be *lost*, and the cursor counts those that are.
+//! from a majority. Each replica logs a write once it is readable there, so any get that starts after a majority has
+//! logged it sees it. A minority of the logs may therefore be *lost*, and the cursor counts those that are.
 //!
 //! A cursor that starts with the existing keys first takes the ends of the logs, and then lists one page per request.
 
@@ -31,7 +31,7 @@ const PAGE_BYTES: u32 = 96 * 1024;
 
 /// A request for one page of a change feed.
 #[derive(Debug)]
-pub(super) struct ChangePage {
+pub(super) struct PendingChanges {
     request: ListChanges,
     cursor: ChangeCursor,
     /// The members that have been asked and have not responded, each with whether it is worth waiting for.
@@ -39,9 +39,9 @@ pub(super) struct ChangePage {
     pages: BTreeMap<NodeId, LogPage>,
 }
 
-impl ChangePage {
+impl PendingChanges {
     /// Checks the request, and decodes its cursor.
-    pub(super) fn new(state: &ShardState, request: ListChanges) -> Result<ChangePage, ServerError> {
+    pub(super) fn new(state: &ShardState, request: ListChanges) -> Result<PendingChanges, ServerError> {
         let view = &*state.view;
         if view.epoch == 0 {
             return Err(ServerError::QuorumNotMet { needed: 1, got: 0 });
@@ -55,7 +55,7 @@ impl ChangePage {
             ChangeCursor::decode(&request.cursor, view.cluster, &request.prefix)?
         };
         update_members(&mut cursor, view);
-        Ok(ChangePage { request, cursor, in_flight: BTreeMap::new(), pages: BTreeMap::new() })
+        Ok(PendingChanges { request, cursor, in_flight: BTreeMap::new(), pages: BTreeMap::new() })
     }
 
     /// Lists the next existing keys, or else asks the members for their logs.
@@ -158,7 +158,7 @@ impl ChangePage {
         if self.in_flight.values().any(|is_awaited| *is_awaited) {
             return Progress::Pending;
         }
-        // A new cursor skips to the later ends of the logs that it cannot read now, as if they were lost.
+        // If a new cursor cannot read a log, it starts at that log's end once the node responds, so the log is lost.
         let mut can_start = true;
         if is_first_page(&self.request) {
             self.cursor.skipped = self.missing_replicas(&cx.state.view);
@@ -202,7 +202,7 @@ impl ChangePage {
             };
             keys.extend(blocks.into_iter().flat_map(|block| block.keys));
         }
-        // A node may be removed only while its keys keep a majority, so the dead nodes of a layout are no threat.
+        // A node may be removed only while its keys keep a majority, so its log counts once it has left the layout.
         let lost = self.cursor.members.iter().filter(|(node, member)| member.is_lost && !is_dead_replica(view, **node));
         if lost.count() + usize::from(self.cursor.skipped) > usize::from(self.cursor.replicas / 2) {
             return Err(if is_first_page(&self.request) { too_few_logs } else { ServerError::CursorExpired });

@@ -11,7 +11,7 @@
 //!   write          [Forward] ─▶ [Read] ─▶ PendingWrite ─┬─▶ LocalWrite (N = 1)
 //!                                                       └─▶ Replication
 //!   list           [Forward] ─▶ Listing ─▶ PendingPage
-//!   changes        ChangePage
+//!   changes        PendingChanges
 //! ```
 //!
 //! A phase may start with a lookup in the store, so `Coordinator::run` starts it after the input that has ended the
@@ -39,7 +39,7 @@ mod timestamp;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use changes::ChangePage;
+use changes::PendingChanges;
 use context::{Progress, RequestContext, Shared};
 use forward::Forward;
 use list::Listing;
@@ -87,7 +87,7 @@ enum ActiveRequest {
     Read(Box<Read>),
     List(Box<Listing>),
     PendingPage(Box<PendingPage>),
-    Changes(Box<ChangePage>),
+    Changes(Box<PendingChanges>),
     /// The retry of a blind write that is waiting for [`MIN_RETRY_AGE`](sloop_wire::limits::MIN_RETRY_AGE).
     EarlyRetry(Box<PendingWrite>),
     /// A write that is waiting for the store to load its key, or to have room for it.
@@ -348,7 +348,7 @@ impl Coordinator {
     }
 
     fn start_changes(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: ListChanges) {
-        match ChangePage::new(state, request) {
+        match PendingChanges::new(state, request) {
             Ok(mut page) => {
                 let progress = page.start(&mut self.context(state, reply_to));
                 self.advance(state, reply_to, ActiveRequest::Changes(Box::new(page)), progress);

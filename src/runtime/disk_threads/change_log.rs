@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use sloop_lsm::DiskSpace;
 use sloop_replication::changes::{LogPage, LogQuery, SegmentName};
-use sloop_store::changes::{ChangeLog, ChangedCommit, SegmentFiles};
+use sloop_store::changes::{ChangeLog, CommitKeys, SegmentFiles};
 use sloop_wire::timeouts::HUNG_DISK_TIMEOUT;
 
 use crate::clock::Clock;
@@ -157,7 +157,7 @@ struct Shared {
 /// A handle to the thread of a change log. Only [`ChangeLogHandle::sync`] blocks.
 #[derive(Clone)]
 pub struct ChangeLogHandle {
-    commits: flume::Sender<ChangedCommit>,
+    commits: flume::Sender<CommitKeys>,
     /// The flushes that wait for a sync. They come before the queued reads.
     syncs: flume::Sender<flume::Sender<()>>,
     jobs: flume::Sender<Job>,
@@ -185,7 +185,7 @@ impl ChangeLogHandle {
     }
 
     /// Queues the keys of a group commit.
-    pub fn append(&self, commit: ChangedCommit) {
+    pub fn append(&self, commit: CommitKeys) {
         if self.shared.queued_bytes.load(Relaxed) > MAX_QUEUED_BYTES {
             return self.shared.has_overflowed.store(true, SeqCst);
         }
@@ -228,7 +228,7 @@ struct Writer {
     retention: Duration,
     clock: Clock,
     space: Arc<DiskSpace>,
-    commits: flume::Receiver<ChangedCommit>,
+    commits: flume::Receiver<CommitKeys>,
     shared: Arc<Shared>,
     /// Whether the log has failed, and has not been started again.
     is_failing: bool,

@@ -1,4 +1,4 @@
-//! Selects the WAL records that a consumer of changes must hear of.
+//! Selects the WAL records that the change feed must report.
 
 use sloop_replication::ids::{LogId, Lsn};
 use sloop_replication::io::{Append, Mutation};
@@ -13,7 +13,7 @@ use crate::wal::record::Record;
 
 /// The keys that consecutive records of a WAL have changed.
 #[derive(Clone, Debug)]
-pub struct ChangedCommit {
+pub struct CommitKeys {
     pub(super) log: LogId,
     /// The last record.
     pub(super) through: Lsn,
@@ -22,10 +22,10 @@ pub struct ChangedCommit {
     pub(super) keys: Vec<u8>,
 }
 
-impl ChangedCommit {
+impl CommitKeys {
     /// Collects the keys of a group commit at the cluster time `time`. Omits those that only move, because they are
     /// copied to a new replica or removed from a former one.
-    pub fn of_appends(log: LogId, appends: &[Append], view: &View, time: WallTime) -> ChangedCommit {
+    pub fn of_appends(log: LogId, appends: &[Append], view: &View, time: WallTime) -> CommitKeys {
         let ring = Ring::new(view.layout.partitions());
         let mut keys = Vec::with_capacity(appends.iter().map(|append| 2 + append.key.as_bytes().len()).sum());
         for Append { key, mutation, .. } in appends {
@@ -40,23 +40,23 @@ impl ChangedCommit {
                 put_key(&mut keys, key.as_bytes());
             }
         }
-        ChangedCommit { log, through: appends.last().map_or(Lsn(0), |last| last.lsn), time, keys }
+        CommitKeys { log, through: appends.last().map_or(Lsn(0), |last| last.lsn), time, keys }
     }
 
     /// Collects the key of a replayed record. Recovery has no view, so it may take a key that moves for a change.
-    pub(super) fn of_record(log: LogId, record: &LoggedRecord, time: WallTime) -> ChangedCommit {
+    pub(super) fn of_record(log: LogId, record: &LoggedRecord, time: WallTime) -> CommitKeys {
         let mut keys = Vec::new();
         match record.raw.decode() {
             Ok(Record::Versions { key, .. }) => put_key(&mut keys, key.as_bytes()),
             Ok(Record::Drop { key, leaf_delta }) if may_be_expiry(leaf_delta) => put_key(&mut keys, key.as_bytes()),
             _ => {}
         }
-        ChangedCommit { log, through: record.raw.lsn, time, keys }
+        CommitKeys { log, through: record.raw.lsn, time, keys }
     }
 
     /// Returns the memory usage in bytes.
     pub fn bytes(&self) -> usize {
-        size_of::<ChangedCommit>() + self.keys.capacity()
+        size_of::<CommitKeys>() + self.keys.capacity()
     }
 }
 

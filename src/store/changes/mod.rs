@@ -18,7 +18,7 @@ use std::time::Duration;
 use sloop_replication::changes::{LogBlock, LogPage, LogPosition, LogQuery, SegmentName};
 use sloop_wire::types::{Key, WallTime};
 
-pub use self::commit::ChangedCommit;
+pub use self::commit::CommitKeys;
 pub use self::files::{SegmentFiles, SimFiles};
 use self::format::{Header, Keys, MAX_HEADER_BYTES, Marks, get_block, get_header, put_block, put_header, put_key};
 use crate::positions::FlushedPositions;
@@ -27,19 +27,19 @@ use crate::wal::Replay;
 /// A block ends once its keys have this size. Pages consist of whole blocks.
 const BLOCK_BYTES: usize = 4 * 1024;
 
-/// Size of one read from a file. It exceeds the largest block: the longest key on top, and marks for thousands of cores.
+/// Size of one read from a file. It exceeds [`BLOCK_BYTES`] plus the longest key and marks for thousands of cores.
 const READ_BYTES: usize = 64 * 1024;
 
 /// A read of the log ends after this many bytes, even if no key has had its prefix.
 const MAX_SCAN_BYTES: usize = 1024 * 1024;
 
-/// The log is synced once it has grown by this much, so that the WAL never waits for more.
+/// The log is synced once it has grown by this much, which bounds the fsync that a flush waits for.
 const SYNC_BYTES: u64 = 1024 * 1024;
 
 /// Size at which a segment ends. Recovery reads the last one.
 const MAX_SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 
-/// The size that the log may have even on a full disk, so that a consumer that keeps up hears of the deletes.
+/// The size that the log may have even on a full disk, so that a consumer that keeps up receives the deletes.
 const MIN_LOG_BYTES: u64 = 1024 * 1024;
 
 /// A segment ends once it covers this fraction of the retention, or of the space that the log may use.
@@ -180,7 +180,7 @@ impl<F: SegmentFiles> ChangeLog<F> {
         for (log, records) in &replay.logs {
             for record in records {
                 if self.marks.get(&log.core) < Some(&(log.start, record.raw.lsn)) {
-                    self.append(&ChangedCommit::of_record(*log, record, self.now));
+                    self.append(&CommitKeys::of_record(*log, record, self.now));
                 }
             }
         }
@@ -188,7 +188,7 @@ impl<F: SegmentFiles> ChangeLog<F> {
     }
 
     /// Adds the keys of a commit, which must be readable by now. The commits of a core must come in order.
-    pub fn append(&mut self, commit: &ChangedCommit) {
+    pub fn append(&mut self, commit: &CommitKeys) {
         self.block_time = commit.time;
         for key in Keys::new(&commit.keys) {
             if self.block_keys.len() >= BLOCK_BYTES {

@@ -25,7 +25,7 @@ fn append(log: &mut Log, boot: u64, lsn: u64, names: &[&str]) {
     for name in names {
         put_key(&mut keys, name.as_bytes());
     }
-    log.append(&ChangedCommit { log: log_id(boot), through: Lsn(lsn), time: WallTime(lsn), keys });
+    log.append(&CommitKeys { log: log_id(boot), through: Lsn(lsn), time: WallTime(lsn), keys });
 }
 
 /// Reads to the end of the log, one block at a time. Returns the keys, and whether any were lost.

@@ -90,8 +90,8 @@ pub enum ServerError {
     InvalidCursor { reason: String },
     /// The changes since a cursor are no longer known, because a majority of N nodes has lost its part of them.
     #[error(
-        "the cursor has expired, because it is older than `change_retention`, or several nodes have left or lost their \
-         change logs since: discard the copy, and start again without a cursor"
+        "the cursor has expired, because it is older than `change_retention`, or several nodes have left, or have \
+         trimmed or lost their change logs: discard what you have built from the feed, and start again without a cursor"
     )]
     CursorExpired,
     /// A member keeps no change log. `reason` names it.

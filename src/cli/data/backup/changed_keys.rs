@@ -24,7 +24,7 @@ pub(super) async fn current_cursor(client: &Client, prefix: &[u8]) -> Option<Str
 }
 
 /// Iterates over the keys that have changed since a cursor, in rounds of bounded size.
-pub(super) struct ChangedKeys {
+pub(super) struct ChangedKeyReader {
     feed: Changes,
     /// The position after the keys that have been returned.
     pub(super) cursor: String,
@@ -34,8 +34,8 @@ pub(super) struct ChangedKeys {
     is_caught_up: bool,
 }
 
-impl ChangedKeys {
-    pub(super) async fn open(client: &Client, prefix: &[u8], cursor: String) -> Result<ChangedKeys, CliError> {
+impl ChangedKeyReader {
+    pub(super) async fn open(client: &Client, prefix: &[u8], cursor: String) -> Result<ChangedKeyReader, CliError> {
         // The reply to any get reports N and R.
         let key = if prefix.is_empty() { b"a" } else { prefix };
         let quorum = with_retries(|| client.cluster_wide_quorum()).await?;
@@ -44,7 +44,7 @@ impl ChangedKeys {
         let majority = entry.quorum_report().n / 2 + 1;
         let quorum = entry.quorum_report().required.max(majority);
         let feed = client.changes(prefix.to_vec()).after(cursor.clone()).without_values();
-        Ok(ChangedKeys { feed, cursor, quorum, majority, is_caught_up: false })
+        Ok(ChangedKeyReader { feed, cursor, quorum, majority, is_caught_up: false })
     }
 
     /// Returns the distinct keys of the next round, or `None` once it has caught up.

@@ -26,7 +26,7 @@ use sloop_wire::ring::Ring;
 use tokio::sync::Mutex;
 
 use self::blocks::BlockWriter;
-use self::changed_keys::ChangedKeys;
+use self::changed_keys::ChangedKeyReader;
 use self::file::{Contents, NewFile, is_stream};
 use self::rotation::Rotation;
 use super::dump_format;
@@ -276,7 +276,7 @@ impl Create {
         sink: &Mutex<Sink<impl Write>>,
     ) -> Result<u64, CliError> {
         sink.lock().await.blocks.line(&dump_format::changes_header(manifest.clone()))?;
-        let mut changed = ChangedKeys::open(client, &manifest.prefix, link.cursor).await?;
+        let mut changed = ChangedKeyReader::open(client, &manifest.prefix, link.cursor).await?;
         let mut highest = 0;
         while let Some(keys) = changed.next().await? {
             let parts = keys.chunks(keys.len() / self.jobs.clamp(1, MAX_JOBS) + 1);

@@ -35,7 +35,7 @@ OVERLOAD_BACKOFF_FACTOR = 4
 MAX_LINEARIZABLE_BACKOFF = 0.04
 # A retry on a linearizable key is always safe, so it may start sooner. A waiter would lose its place in the queue.
 LINEARIZABLE_PING_TIMEOUT = 0.1
-# A write must reach the change feed within a second, of which a node may spend 250 ms waiting for a paused member.
+# A write must reach the change feed within a second, of which a node may spend 200 ms waiting for an unresponsive node.
 FEED_PING_TIMEOUT = 0.1
 # A patch may apply twice if it is sent to a second node, so it stays with one that is merely slow.
 PATCH_PING_TIMEOUT = 2.0
@@ -225,7 +225,7 @@ class Core:
                 for call in calls:
                     call.connection = await pool.checkout(call.request, call.tried, deadline, held)
                     if missing := _missing_feature(call.request, call.connection.session.welcome.features):
-                        message = f"the node is too old to {missing}: upgrade all nodes, and finalize that"
+                        message = f"the node is too old to {missing}: upgrade all nodes, then finalize the upgrade"
                         call.response = ServerError(wire.NOT_FINALIZED, 4, 3, message)
                         continue
                     groups.setdefault(call.connection, []).append(call)

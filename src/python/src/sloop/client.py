@@ -177,7 +177,7 @@ class Client:
 
         Args:
             prefix: The prefix of the keys. A cursor is valid only for the same prefix.
-            cursor: The `cursor` of the last page that you have applied, or "now" for the changes after the first page.
+            cursor: The `cursor` of the last page that you have applied, or "now" to skip the existing keys.
                 Without one, all existing keys come first.
             values: Whether to get each key. Otherwise every entry is None.
             follow: Whether to wait for further changes. Otherwise the first page that has caught up is the last.

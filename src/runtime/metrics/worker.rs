@@ -45,7 +45,7 @@ pub const PEER_SENT_BYTES: &str = "sloop_peer_sent_bytes_total";
 pub const PEER_RECEIVED_BYTES: &str = "sloop_peer_received_bytes_total";
 
 /// Values of the `kind` label.
-const KINDS: [&str; 7] = ["get", "put", "delete", "siblings", "keys", "edit", "changes"];
+const KINDS: [&str; 6] = ["get", "put", "delete", "siblings", "keys", "edit"];
 
 /// Values of the `outcome` label of operations.
 const OUTCOMES: [&str; 6] = ["ok", "rejected", "quorum", "overloaded", "error", "expired"];
@@ -323,9 +323,8 @@ impl OperationKind {
             Request::Put(_) | Request::Patch(_) => 1,
             Request::Delete(_) => 2,
             Request::Siblings(_) => 3,
-            Request::ListKeys(_) => 4,
+            Request::ListKeys(_) | Request::Changes(_) => 4,
             Request::Edit(_) | Request::Group(_) => 5,
-            Request::Changes(_) => 6,
         })
     }
 }

@@ -169,13 +169,13 @@ impl Changes {
     async fn collect_keys(&mut self) -> Result<()> {
         let mut cursor = self.cursor.clone();
         if cursor.len() > MAX_CURSOR_BYTES {
-            let reason = format!("the cursor has {} bytes, but the maximum is {MAX_CURSOR_BYTES}", cursor.len());
+            let reason = format!("the cursor is malformed: it is longer than {MAX_CURSOR_BYTES} bytes");
             return Err(ServerError::InvalidCursor { reason }.into());
         }
         if !self.prefix.is_empty() {
             Key::new(&self.prefix)?;
         }
-        // The first page is empty, so that the consumer has saved a cursor before its copy has a key that may be deleted.
+        // The first page is empty, so that the consumer saves a cursor before its copy has a key that may be deleted.
         let end_at = Instant::now() + if cursor.is_empty() { Duration::ZERO } else { MAX_MERGE_TIME };
         loop {
             let sent_at = Instant::now();

@@ -245,7 +245,7 @@ mod tests {
         assert!(last.contains("--name n3 ") && last.contains(join), "{last}");
         assert!(last.contains(" --redis 127.0.0.1:7622 "), "{last}");
         assert!(last.contains(" --cores 1 --no-pin --memory 256MiB "), "{last}");
-        assert!(last.ends_with(" --auto-join --experiments"), "{last}");
+        assert!(last.contains(" --auto-join --experiments") && last.contains(" --change-retention "), "{last}");
     }
 
     #[test]

@@ -11,9 +11,10 @@ async fn catch_up(changes: &mut Changes, copy: &mut Values) -> ChangePage {
     loop {
         let page = changes.next_page().await.unwrap();
         for entry in &page.entries {
+            let key = String::from_utf8_lossy(entry.key().as_bytes()).into_owned();
             match entry.value().unwrap() {
-                Some(value) => copy.insert(entry.key().to_string(), value.to_vec()),
-                None => copy.remove(&entry.key().to_string()),
+                Some(value) => copy.insert(key, value.to_vec()),
+                None => copy.remove(&key),
             };
         }
         if page.is_complete {

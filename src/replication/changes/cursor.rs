@@ -180,7 +180,8 @@ mod tests {
 
     #[test]
     fn saved_cursor_stays_readable() {
-        let saved = "GOLDEN";
+        let saved =
+            "12.AQcAAAAAAAAA2UOYXnQBUtoDAQEBBgBjYXJ0OjQDAQAAAAAAAAABAQACAAAAAAAAAAEAAQID9AMDAAAAAAAAAAEAArrxoLA";
         assert_eq!(cursor().encode(CLUSTER, b"cart:"), saved);
         assert_eq!(ChangeCursor::decode(saved, CLUSTER, b"cart:"), Ok(cursor()));
     }

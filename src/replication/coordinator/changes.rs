@@ -118,8 +118,8 @@ impl PendingChanges {
             Ok(PeerResponse::Changes { page: None, .. }) => {
                 let node = cx.state.view.node_name(from);
                 let reason = format!(
-                    "node {node} keeps no change log: set `change_retention` on every node, for example to \"48h\", and \
-                     restart them one by one"
+                    "node {node} keeps no change log: set `change_retention` on every node, for example to \"48h\", \
+                     and restart them one by one"
                 );
                 cx.reply(Err(ServerError::ChangesDisabled { reason }));
                 return Progress::Done;

@@ -27,7 +27,8 @@ use crate::wal::Replay;
 /// A block ends once its keys have this size. Pages consist of whole blocks.
 const BLOCK_BYTES: usize = 4 * 1024;
 
-/// Size of one read from a file. It exceeds [`BLOCK_BYTES`] plus the longest key and marks for thousands of cores.
+/// Size of one read from a file. It exceeds the largest block: [`BLOCK_BYTES`], one key of maximum length, and marks
+/// for thousands of cores.
 const READ_BYTES: usize = 64 * 1024;
 
 /// A read of the log ends after this many bytes, even if no key has had its prefix.
@@ -107,7 +108,7 @@ impl<F: SegmentFiles + Default> ChangeLog<F> {
 }
 
 impl<F: SegmentFiles> ChangeLog<F> {
-    /// Opens the log for the boot with this number, which has not flushed anything beyond `flushed` yet. The caller then
+    /// Opens the log for the boot with this number, which has not flushed anything beyond `flushed` yet. The caller
     /// passes the replayed records to [`ChangeLog::recover`], and calls [`ChangeLog::sync`] before it flushes them.
     pub fn open(files: F, boot: u64, flushed: &FlushedPositions, now: WallTime) -> ChangeLog<F> {
         let mut log = ChangeLog {

@@ -35,7 +35,8 @@ fn read(log: &mut Log, position: &mut LogPosition, prefix: &'static str) -> (Vec
     loop {
         let page = log.read(&LogQuery { prefix: Bytes::from(prefix), from: Some(*position), max_bytes: 0 });
         *position = page.blocks.last().map_or(page.start, |block| block.end);
-        keys.extend(page.blocks.iter().flat_map(|block| &block.keys).map(Key::to_string));
+        let names = page.blocks.iter().flat_map(|block| &block.keys);
+        keys.extend(names.map(|key| String::from_utf8_lossy(key.as_bytes()).into_owned()));
         is_lost |= page.is_lost;
         if !page.has_more {
             return (keys, is_lost);

@@ -15,19 +15,32 @@ use crate::terminal::escape;
 /// Verified backups, oldest first.
 pub(super) type Chain = Vec<(PathBuf, Contents)>;
 
+type Reader = fn(&Path) -> Result<Contents, CliError>;
+
+/// The way out of any problem with an earlier backup.
+pub(super) const FULL_BACKUP_HINT: &str = "For a full backup, omit --since";
+
 /// Creates a link with a new ID.
 pub(super) fn new_link(cursor: String, parent: Option<Parent>) -> Result<Link, CliError> {
     Ok(Link { id: format!("{:016x}", getrandom::u64().map_err(CliError::failure)?), cursor, parent })
 }
 
-/// Returns the link that a backup starts with if it follows `old`. It will be saved in `dir`, unless it is a stream.
+/// Returns the link that a backup starts with if it follows `old`. It will be saved in `dir`, which must
+/// have the whole chain, unless it is a stream.
 pub(super) fn link_after(old: &Path, prefix: &[u8], dir: Option<&Path>) -> Result<Link, CliError> {
     let old = old.canonicalize().map_err(CliError::for_path(old))?;
     let shown = old.display();
+    if old.is_dir() {
+        return Err(CliError::usage(format!("{shown} is a directory: name one of the backups in it, or add --retain")));
+    }
     if dir.is_some_and(|dir| dir.canonicalize().ok().as_deref() != old.parent()) {
         return Err(CliError::usage(format!("a restore looks for {shown} beside the new backup: use its directory")));
     }
-    let mut manifest = file::read_header(file::open(&old)?).map_err(|error| in_file(&old, error))?.manifest;
+    let mut manifest = read_header(&old).map_err(|error| in_file(&old, error))?.manifest;
+    if dir.is_some() {
+        let contents = Contents { keys: 0, manifest: manifest.clone() };
+        with_ancestors(&old, contents, read_header).map_err(|error| error.with_hint(FULL_BACKUP_HINT))?;
+    }
     if manifest.parent().is_some() {
         // Unlike a full backup, which would take long to read, it has its cursor at the end.
         manifest = file::verify(file::open(&old)?).map_err(|error| in_file(&old, error))?.manifest;
@@ -48,9 +61,18 @@ pub(super) fn link_after(old: &Path, prefix: &[u8], dir: Option<&Path>) -> Resul
 
 /// Reads the backup at `path` and all its ancestors. Fails if one is missing, corrupt or from another chain.
 pub(super) fn verify(path: &Path, backup: BlockReader<impl Read>) -> Result<Chain, CliError> {
+    with_ancestors(path, file::verify(backup)?, |path| file::verify(file::open(path)?))
+}
+
+/// Returns what the header of a backup says, without counting its keys.
+fn read_header(path: &Path) -> Result<Contents, CliError> {
+    Ok(Contents { keys: 0, manifest: file::read_header(file::open(path)?)?.manifest })
+}
+
+/// Returns the chain that ends in the backup at `path`, after reading each ancestor with `read`.
+fn with_ancestors(path: &Path, mut contents: Contents, read: Reader) -> Result<Chain, CliError> {
     let mut chain = vec![];
     let mut path = path.to_owned();
-    let mut contents = file::verify(backup)?;
     while let Some(parent) = contents.manifest.parent().cloned() {
         if !file::is_regular(&path) {
             return Err(stream_error(&parent));
@@ -59,7 +81,7 @@ pub(super) fn verify(path: &Path, backup: BlockReader<impl Read>) -> Result<Chai
         let parent_path = parent_path(&path, &parent)?;
         chain.push((path, contents));
         path = parent_path;
-        contents = verify_parent(&path, &parent, &chain).map_err(|error| in_file(&path, error).with_hint(hint))?;
+        contents = read_parent(&path, &parent, &chain, read).map_err(|error| in_file(&path, error).with_hint(hint))?;
     }
     chain.push((path, contents));
     chain.reverse();
@@ -74,11 +96,11 @@ fn parent_path(child: &Path, parent: &Parent) -> Result<PathBuf, CliError> {
     Ok(child.with_file_name(name))
 }
 
-fn verify_parent(path: &Path, parent: &Parent, descendants: &Chain) -> Result<Contents, CliError> {
+fn read_parent(path: &Path, parent: &Parent, descendants: &Chain, read: Reader) -> Result<Contents, CliError> {
     if !file::is_regular(path) {
         return Err(CliError::failure("the file is missing"));
     }
-    let contents = file::verify(file::open(path)?)?;
+    let contents = read(path)?;
     let is_parent = |manifest: &Manifest| manifest.link.as_ref().is_some_and(|link| link.id == parent.id);
     if !is_parent(&contents.manifest) || descendants.iter().any(|(_, other)| is_parent(&other.manifest)) {
         return Err(CliError::failure("this is another backup with the same name"));

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use sloop_client::{Changes, Client, Error, Key, ServerError};
 
+use super::chain;
 use crate::command::{CliError, print_stderr};
 use crate::data::changes::{feed_error, next_page};
 use crate::data::retry::with_retries;
@@ -82,7 +83,10 @@ fn explain(error: Error) -> CliError {
             "the cursor of the earlier backup has expired, because it is older than `change_retention`, or several \
              nodes have left or lost their change logs since",
         ),
+        Error::Server(ServerError::InvalidCursor { .. }) => {
+            CliError::usage("the earlier backup was taken from another cluster")
+        }
         _ => feed_error(error),
     };
-    error.with_hint("For a full backup, omit --since")
+    error.with_hint(chain::FULL_BACKUP_HINT)
 }

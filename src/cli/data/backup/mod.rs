@@ -62,7 +62,7 @@ enum Subcommand {
     Restore(WithGlobalArgs<ClientArgs, Restore>),
 }
 
-/// Back up all keys in the cluster, or those that have changed, to a compressed file.
+/// Back up all keys, or those that have changed, to a compressed file.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "create", help_triggers("-h", "--help"))]
 struct Create {
@@ -95,7 +95,7 @@ struct Create {
     jobs: usize,
 }
 
-/// Check that a backup, and those that it follows, are complete and not corrupt.
+/// Check that a backup is complete and not corrupt. An incremental one is checked with its whole chain.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "verify", help_triggers("-h", "--help"))]
 struct Verify {
@@ -197,7 +197,9 @@ impl Create {
         }
         let mut rotation = Rotation::open(&self.path)?;
         let old = match self.since.as_deref() {
-            Some(since) if since == self.path => Some(rotation.newest_with_cursor(&prefix)?),
+            Some(since) if since.canonicalize().ok() == self.path.canonicalize().ok() => {
+                Some(rotation.newest_with_cursor(&prefix)?)
+            }
             since => since,
         };
         let link = old.map(|old| chain::link_after(old, &prefix, Some(&self.path))).transpose()?;

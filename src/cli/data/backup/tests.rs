@@ -350,6 +350,8 @@ async fn broken_chain_restores_nothing() {
     fs::write(second, bytes).unwrap();
     fs::remove_file(full).unwrap();
     assert!(error().await.contains("full: the file is missing"));
+    let extension = chain::link_after(third, b"", Some(dir.path())).unwrap_err().message;
+    assert!(extension.contains("full: the file is missing") && extension.contains("omit --since"), "{extension}");
     create(&from, full).await.unwrap();
     assert!(error().await.contains("full: this is another backup"));
     assert_eq!(all_entries(&to).await, []);
@@ -395,11 +397,11 @@ async fn full_backup_has_its_link_only_in_a_checked_comment() {
 
 #[test]
 fn chain_format_is_stable() {
-    let golden = r#"{"sloop":"dump","format":2,"manifest":{"link":{"id":"2","cursor":"a","parent":{"id":"1","name":"x"}}}}
+    let text = r#"{"sloop":"dump","format":2,"manifest":{"link":{"id":"2","cursor":"a","parent":{"id":"1","name":"x"}}}}
 {"key":"deleted","siblings":[]}
 {"keys":1,"manifest":{"link":{"id":"2","cursor":"b","parent":{"id":"1","name":"x"}}}}"#;
-    let Contents { keys, manifest } = file::verify(BlockReader::new(&compress(golden)[..])).unwrap();
-    assert_eq!(dump_format::trailer(keys, manifest), golden.lines().last().unwrap());
+    let Contents { keys, manifest } = file::verify(BlockReader::new(&compress(text)[..])).unwrap();
+    assert_eq!(dump_format::trailer(keys, manifest), text.lines().last().unwrap());
 
     let mut full =
         flate2::GzBuilder::new().comment(r#"6c03c0c4 {"id":"1","cursor":"a"}"#).write(vec![], Default::default());

@@ -2,10 +2,11 @@
 //! *context token*, and send it back with their next write.
 //!
 //! ```text
-//! format u8 (1), cluster u32, key u32, logical_time u64,
+//! format u8 (1 or 2), cluster u32, key u32, logical_time u64,
 //! count u32, and for each: actor u64, after u64, through u64   dots that the client has seen
 //! count u32, and for each: operation u64, logical_time u64     replaced operations
 //! count u32, and for each: operation u64, is_retry u8          operations of the visible versions
+//! count u32, and for each: actor u64, counter u64              awaited dots, only in format 2
 //! mac u64
 //! ```
 //! Numbers are little-endian. A write merges its context into the stored history, so a client must not be able to
@@ -27,9 +28,12 @@ use super::{CausalHistory, DotRange, OperationHash, ReplacedRetry, VersionSet};
 use crate::limits::MAX_REPLACED_OPERATIONS;
 
 const FORMAT: u8 = 1;
+/// The format of a token with awaited dots, which needs cluster version 4.
+const FORMAT_WITH_AWAITED: u8 = 2;
 const RANGE_BYTES: usize = 24;
 const REPLACED_BYTES: usize = 16;
 const VISIBLE_BYTES: usize = 9;
+const DOT_BYTES: usize = 16;
 const MAC_BYTES: usize = 8;
 /// Size of a token without entries, in bytes.
 const FIXED_BYTES: usize = 1 + 2 * 4 + 8 + 3 * 4 + MAC_BYTES;
@@ -41,6 +45,7 @@ const MAX_VISIBLE: usize = 64 * MAX_SIBLINGS;
 
 const _: () = assert!(
     FIXED_BYTES + MAX_RANGES * RANGE_BYTES + MAX_REPLACED_OPERATIONS * REPLACED_BYTES + MAX_VISIBLE * VISIBLE_BYTES
+        + (4 + MAX_CLOCK_ENTRIES * DOT_BYTES)
         <= MAX_CONTEXT_BYTES
 );
 
@@ -92,6 +97,8 @@ pub struct Context {
     pub(super) logical_time: u64,
     /// The operations that created those versions.
     pub(super) visible: SmallVec<[VisibleOperation; 1]>,
+    /// Dots that a read with the context waits for, but that a write with it does not replace.
+    pub(super) awaited: Vec<Dot>,
 }
 
 /// The operation of a version that a client has read.
@@ -113,9 +120,17 @@ impl Context {
         &self.history
     }
 
+    /// Returns the dots that a read with this context has to reflect.
+    pub fn into_required(mut self) -> CausalHistory {
+        for dot in self.awaited {
+            self.history.insert(DotRange::single(dot));
+        }
+        self.history
+    }
+
     /// Returns the encoded size of all entries, in bytes.
     pub fn bytes(&self) -> usize {
-        entries_bytes(&self.history, &self.visible)
+        entries_bytes(&self.history, &self.visible) + DOT_BYTES * self.awaited.len()
     }
 
     /// Returns the history of a write at `logical_time` that replaces everything the client has read.
@@ -128,7 +143,7 @@ impl Context {
 
     /// Returns the context for the response to a deduplicated retry. `duplicates` are the dots of the versions that
     /// earlier attempts created, and `logical_time` is the highest logical time among those versions. `duplicates` is
-    /// empty if another write has replaced them, and the context then needs [`Context::with_replaced_dots`].
+    /// empty if another write has replaced them, and the context then needs [`Context::awaiting_replaced_dots`].
     pub fn for_deduplicated_retry(
         self,
         operation: OperationHash,
@@ -141,27 +156,26 @@ impl Context {
             history.insert(DotRange::single(*duplicate));
         }
         let history = fit_in_token(&history, duplicates).into_owned();
-        Context { history, logical_time, visible: smallvec![VisibleOperation { operation, is_retry: true }] }
+        let visible = smallvec![VisibleOperation { operation, is_retry: true }];
+        Context { history, logical_time, visible, awaited: Vec::new() }
     }
 
-    /// Adds the last dot of each actor that `versions` has replaced. This stands in for a replaced write whose own dot
-    /// is no longer known: a read with the context waits for a replica that has seen the write, and a write with it
-    /// replaces nothing more.
+    /// Makes reads wait for the last dot of each actor that `versions` has replaced. These stand in for a replaced
+    /// write whose own dot is no longer known. The client has not read them, and they may still be live elsewhere.
     #[must_use]
-    pub fn with_replaced_dots(mut self, versions: &VersionSet) -> Context {
-        for ranges in versions.history().ranges().chunk_by(|left, right| left.actor == right.actor) {
+    pub fn awaiting_replaced_dots(mut self, versions: &VersionSet) -> Context {
+        let actors = versions.history().ranges().chunk_by(|left, right| left.actor == right.actor);
+        for ranges in actors.take(MAX_CLOCK_ENTRIES) {
             let actor = ranges[0].actor;
             let counters = ranges.iter().rev().flat_map(|range| (range.after + 1..=range.through).rev());
-            if let Some(dot) = counters.map(|counter| Dot { actor, counter }).find(|dot| !versions.contains(*dot)) {
-                self.history.insert(DotRange::single(dot));
-            }
+            self.awaited.extend(counters.map(|counter| Dot { actor, counter }).find(|dot| !versions.contains(*dot)));
         }
         self
     }
 
     /// Encodes the context as an authenticated token for a client.
     pub fn encode(&self, context_key: ContextKey, key: &Key) -> Bytes {
-        encode_token(context_key, key, &self.history, self.logical_time, &self.visible)
+        encode_token(context_key, key, &self.history, self.logical_time, &self.visible, &self.awaited)
     }
 
     /// Authenticates and decodes a token that a client has sent.
@@ -187,8 +201,8 @@ impl Context {
     /// # Errors
     /// [`ContextError`] if the token is malformed or has another format.
     pub fn decode_unverified(token: &[u8]) -> Result<Context, ContextError> {
-        let mut entries = TokenParts::split(token)?.entries;
-        match get_entries(&mut entries) {
+        let TokenParts { format, mut entries, .. } = TokenParts::split(token)?;
+        match get_entries(&mut entries, format) {
             Some(context) if entries.is_empty() => Ok(context),
             _ => Err(ContextError::Corrupt { bytes: token.len() }),
         }
@@ -199,6 +213,7 @@ impl Context {
 struct TokenParts<'a> {
     /// Everything but the MAC.
     body: &'a [u8],
+    format: u8,
     cluster: u32,
     key: u32,
     entries: &'a [u8],
@@ -213,12 +228,12 @@ impl TokenParts<'_> {
         let (body, mut mac) = token.split_at(token.len() - MAC_BYTES);
         let mut entries = body;
         let format = entries.get_u8();
-        if format != FORMAT {
+        if !matches!(format, FORMAT | FORMAT_WITH_AWAITED) {
             return Err(ContextError::Format { format });
         }
         let cluster = entries.get_u32_le();
         let key = entries.get_u32_le();
-        Ok(TokenParts { body, cluster, key, entries, mac: mac.get_u64_le() })
+        Ok(TokenParts { body, format, cluster, key, entries, mac: mac.get_u64_le() })
     }
 }
 
@@ -240,10 +255,11 @@ pub(super) fn encode_token(
     history: &CausalHistory,
     logical_time: u64,
     visible: &[VisibleOperation],
+    awaited: &[Dot],
 ) -> Bytes {
     let visible = &visible[..visible.len().min(MAX_VISIBLE)];
     let mut out = Vec::with_capacity(FIXED_BYTES + entries_bytes(history, visible));
-    out.put_u8(FORMAT);
+    out.put_u8(if awaited.is_empty() { FORMAT } else { FORMAT_WITH_AWAITED });
     let fingerprints = u64::from(context_key.fingerprint) | u64::from(key_fingerprint(key)) << 32;
     out.put_slice([fingerprints, logical_time].map(u64::to_le_bytes).as_flattened());
     let count = |count: usize| u32::try_from(count).expect("2^32 entries do not fit in memory");
@@ -260,6 +276,12 @@ pub(super) fn encode_token(
         out.put_u64_le(operation.0);
         out.put_u8(u8::from(*is_retry));
     }
+    if !awaited.is_empty() {
+        out.put_u32_le(count(awaited.len()));
+        for dot in awaited {
+            out.put_slice([dot.actor.0, dot.counter].map(u64::to_le_bytes).as_flattened());
+        }
+    }
     out.put_u64_le(context_key.mac(&out, key));
     out.into()
 }
@@ -272,7 +294,7 @@ fn key_fingerprint(key: &Key) -> u32 {
     key.ring_hash() as u32
 }
 
-fn get_entries(input: &mut &[u8]) -> Option<Context> {
+fn get_entries(input: &mut &[u8], format: u8) -> Option<Context> {
     let logical_time = input.try_get_u64_le().ok()?;
     let range = |input: &mut &[u8]| DotRange {
         actor: ActorId(input.get_u64_le()),
@@ -294,7 +316,13 @@ fn get_entries(input: &mut &[u8]) -> Option<Context> {
         operation: OperationHash(input.get_u64_le()),
         is_retry: input.get_u8() != 0,
     };
-    Some(Context { history, logical_time, visible: get_list(input, MAX_VISIBLE, VISIBLE_BYTES, visible)?.into() })
+    let visible = get_list(input, MAX_VISIBLE, VISIBLE_BYTES, visible)?.into();
+    let dot = |input: &mut &[u8]| Dot { actor: ActorId(input.get_u64_le()), counter: input.get_u64_le() };
+    let awaited = if format == FORMAT { Vec::new() } else { get_list(input, MAX_CLOCK_ENTRIES, DOT_BYTES, dot)? };
+    if awaited.iter().any(|dot| dot.counter == 0) {
+        return None;
+    }
+    Some(Context { history, logical_time, visible, awaited })
 }
 
 /// Reads a count followed by that many entries of `bytes` bytes each. Returns `None` if the count exceeds `max` or the

@@ -140,7 +140,8 @@ impl VersionSet {
 
     /// Returns the context of a client that has read all versions.
     pub fn context(&self) -> Context {
-        Context { history: self.history.clone(), logical_time: self.logical_time(), visible: self.operations() }
+        let history = self.history.clone();
+        Context { history, logical_time: self.logical_time(), visible: self.operations(), awaited: Vec::new() }
     }
 
     /// Returns the context of a client that has read only the versions for which `is_seen` holds.
@@ -154,7 +155,7 @@ impl VersionSet {
     /// Encodes [`VersionSet::context`] as a context token, truncating a history that is too long.
     pub fn context_token(&self, context_key: ContextKey, key: &Key) -> Bytes {
         let history = fit_in_token(&self.history, self.versions.iter().map(|version| version.dot));
-        encode_token(context_key, key, &history, self.logical_time(), &self.operations())
+        encode_token(context_key, key, &history, self.logical_time(), &self.operations(), &[])
     }
 
     /// Returns the highest logical time of any version, or 0 if there is none.

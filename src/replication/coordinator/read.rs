@@ -116,7 +116,7 @@ impl Read {
         let mut options = GetOptions { quorum, max_staleness_ms, replica_names, after: None, degrade_at: None };
         if let Some(token) = &get.after {
             let context = Context::decode(token, cx.state.context_key, &get.key)?;
-            options.after = Some(Box::new(context.history().clone()));
+            options.after = Some(Box::new(context.into_required()));
         }
         if max_staleness_ms.is_some() {
             options.degrade_at = Some(cx.now() + cx.time_left() * 7 / 8);

@@ -303,15 +303,15 @@ impl PendingWrite {
         if logical_time == 0 {
             return Ok(None);
         }
-        let mut context = match &self.supersedes {
+        let context = match &self.supersedes {
             Supersedes::All | Supersedes::Nothing | Supersedes::NothingInRestore => Context::default(),
             Supersedes::Seen(context) => context.clone(),
         };
-        if version.is_none() {
-            context = context.with_replaced_dots(newest);
-        }
         let replicas_read = self.is_blind().then(|| duplicates.clone().map(Version::replicas_read).fold(0, u8::max));
-        let context = context.for_deduplicated_retry(hash, logical_time, duplicates.map(|duplicate| duplicate.dot));
+        let mut context = context.for_deduplicated_retry(hash, logical_time, duplicates.map(|duplicate| duplicate.dot));
+        if version.is_none() && state.view.version >= ClusterVersion::FOURTH {
+            context = context.awaiting_replaced_dots(newest);
+        }
         let result = WriteResult {
             dot: version.map_or(Dot::NONE, |version| version.dot),
             context: context.encode(state.context_key, key),

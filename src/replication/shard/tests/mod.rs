@@ -366,7 +366,8 @@ fn retry_with_the_same_id_is_deduplicated() {
     assert_eq!((retry.dot, retry.deduplicated), (Dot::NONE, true), "another write has replaced {}", first.dot);
     assert_eq!(harness.values("a"), ["2"], "the retry wrote nothing");
     let context = Context::decode_unverified(&retry.context).unwrap();
-    assert_eq!(Vec::from_iter(context.history().dots()), [first.dot], "the client can read its own write");
+    assert_eq!(context.history().dots().len(), 0, "a write with the context replaces no version that may be another's");
+    assert_eq!(Vec::from_iter(context.into_required().dots()), [first.dot], "the client can read its own write");
 }
 
 #[test]

@@ -132,7 +132,7 @@ pub(super) fn session(model: &Model, _: Instant, observation: &Observation<'_>) 
         return Ok(());
     };
     let quorum = result.quorum;
-    let is_behind = !returned.history().covers_all(after.history());
+    let is_behind = !returned.history().covers_all(&after.into_required());
     if is_behind != quorum.behind_context {
         return fail_on_key(
             &get.key,

@@ -482,8 +482,8 @@ fn rejects_truncated_or_extended_context() {
 #[test]
 fn rejects_unknown_context_format() {
     let mut token = Context::default().encode(context_key(), &key("k")).to_vec();
-    token[0] = 2;
-    assert_eq!(Context::decode(&token, context_key(), &key("k")), Err(ContextError::Format { format: 2 }));
+    token[0] = 3;
+    assert_eq!(Context::decode(&token, context_key(), &key("k")), Err(ContextError::Format { format: 3 }));
 }
 
 /// The decoder must check a count against the remaining input before allocating.
@@ -518,6 +518,16 @@ fn context_encoding_is_stable() {
     let golden = Bytes::from(hex::decode(GOLDEN.split_whitespace().collect::<String>()).unwrap());
     assert_eq!(hex::encode(&token), hex::encode(&golden));
     assert_eq!(Context::decode(&golden, context_key(), &key("cart:17")), Ok(context));
+}
+
+#[test]
+fn encoding_of_awaited_dots_is_stable() {
+    let context = Context { awaited: vec![dot(5, 6)], ..Context::default() };
+    let golden = "02 69622936 6990a64f 0000000000000000 00000000 00000000 00000000 \
+                  01000000 0500000000000000 0600000000000000 bc9143b8be648154";
+    let token = context.encode(context_key(), &key("cart:17"));
+    assert_eq!(hex::encode(&token), golden.replace(' ', ""));
+    assert_eq!(Context::decode(&token, context_key(), &key("cart:17")), Ok(context));
 }
 
 const GOLDEN: &str = "

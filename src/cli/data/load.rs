@@ -397,7 +397,8 @@ impl BackgroundReader {
                 let is_last = matches!(line, Ok(Line::Trailer { .. }) | Err(_));
                 batch.push(line);
                 let may_block = !dump.reader.buffer().contains(&b'\n');
-                if (is_last || may_block) && (sender.blocking_send(mem::take(&mut batch)).is_err() || is_last) {
+                let is_closed = (is_last || may_block) && sender.blocking_send(mem::take(&mut batch)).is_err();
+                if is_last || is_closed {
                     return;
                 }
             }

@@ -16,7 +16,7 @@ fn feed(handler: impl Fn(ListChanges) -> Outcome + Send + 'static) -> TestServer
 }
 
 fn changed(keys: &[&[u8]], cursor: &str, has_more: bool) -> ChangedKeys {
-    let keys = keys.iter().map(|key| Key::new(key.to_vec()).unwrap()).collect();
+    let keys = keys.iter().map(|key| Key::new(key).unwrap()).collect();
     ChangedKeys { keys, cursor: cursor.to_owned(), has_more, unresponsive: 0, quorum: 0 }
 }
 

@@ -12,15 +12,12 @@ use sloop_replication::causality::VersionSet;
 use sloop_replication::changes::{LogPosition, LogQuery};
 use sloop_replication::ids::{LogId, Lsn};
 use sloop_replication::io::{Append, Mutation};
-use sloop_replication::ring::View;
 use sloop_store::FlushedPositions;
 use sloop_store::changes::{ChangeLog, CommitKeys, SimFiles};
-use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{CoreId, Key, WallTime};
 
 struct Node {
     log: ChangeLog<SimFiles>,
-    view: View,
     boot: u64,
     lsn: u64,
     flushed: FlushedPositions,
@@ -38,7 +35,7 @@ impl Node {
         let mutation = Mutation::merge(&key, None, Arc::clone(&versions), versions);
         let append = Append { lsn: Lsn(self.lsn), key: key.clone(), mutation };
         let log = LogId { start: self.boot, core: CoreId(0) };
-        self.log.append(&CommitKeys::of_appends(log, &[append], &self.view, self.now));
+        self.log.append(&CommitKeys::of_appends(log, &[append], self.now));
         self.unread[1].insert(key);
     }
 
@@ -86,7 +83,6 @@ fuzz_target!(|data: &[u8]| {
     let flushed = FlushedPositions::default();
     let mut node = Node {
         log: ChangeLog::open(SimFiles::default(), 1, &flushed, WallTime(0)),
-        view: View::standalone("node", ShardMap { count: 1, salt: 0 }, 16),
         boot: 1,
         lsn: 0,
         flushed,

@@ -87,7 +87,7 @@ fn matches_append(record: &Record, append: &Append) -> bool {
             Record::Versions { key, versions, is_full_state, leaf_delta },
             Mutation::Merge { incoming, merged, leaf_delta: delta, .. },
         ) => (key, versions, *is_full_state, leaf_delta) == (&append.key, &**incoming, incoming == merged, delta),
-        (Record::Drop { key, leaf_delta }, Mutation::Remove { leaf_delta: delta }) => {
+        (Record::Drop { key, leaf_delta }, Mutation::Remove { leaf_delta: delta, .. }) => {
             (key, leaf_delta) == (&append.key, delta)
         }
         (Record::Replaced { key, replaced }, Mutation::Replaced(appended)) => {
@@ -185,7 +185,8 @@ fn non_empty(versions: &VersionSet) -> Option<&VersionSet> {
 }
 
 fn removal(key: &Key, versions: &mut VersionSet) -> Mutation {
-    Mutation::Remove { leaf_delta: LeafDelta::between(key, non_empty(&std::mem::take(versions)), None) }
+    let leaf_delta = LeafDelta::between(key, non_empty(&std::mem::take(versions)), None);
+    Mutation::Remove { leaf_delta, is_transfer: false }
 }
 
 fn local_write(key: &Key, number: u8, versions: &mut VersionSet) -> Mutation {

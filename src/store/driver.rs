@@ -229,7 +229,7 @@ impl ShardDriver {
     /// [`ShardDriver::on_written`], and before the next input.
     pub fn changed_keys(&self) -> CommitKeys {
         let (log, appends) = self.engine.writing();
-        CommitKeys::of_appends(log, appends, self.shard.view(), self.shard.cluster_time())
+        CommitKeys::of_appends(log, appends, self.shard.cluster_time())
     }
 
     /// Completes a group commit. Its records become visible to readers before the shard acknowledges them.

@@ -15,7 +15,7 @@ use super::clock::{expiry_delay, millis, retry_delay};
 use super::expired::{drop_values_of, overwrite};
 use crate::causality::{AcceptorRecord, Floor, Register, VersionSet};
 use crate::ids::Lsn;
-use crate::io::{LoadMode, LoadResult, Mutation};
+use crate::io::{LoadMode, LoadResult};
 use crate::limits::{HIDE_TIMEOUT, MAX_CLOCK_SKEW, MAX_ROUND_LOADS, MIN_ROUND_LOADS, PURGED_HIDE_TIME};
 use crate::merkle::{LeafDelta, MerkleTrees, key_digest};
 use crate::peer::{GcRequest, GcStep, PeerResponse, Rejection};
@@ -296,7 +296,7 @@ impl Participant {
             if key.is_linearizable() {
                 state.ballots.on_register_removed();
             }
-            lsn = state.append_versions(key.clone(), None, Mutation::Remove { leaf_delta });
+            lsn = state.append_drop(key.clone(), leaf_delta);
             state.stats.tombstones_purged += 1;
             // Reads in flight may still find the key.
             state.fences.hide(key.clone(), *digest, state.now.instant + PURGED_HIDE_TIME);

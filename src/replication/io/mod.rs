@@ -231,7 +231,11 @@ pub enum Mutation {
     /// Keys that the shard does not have are added in bulk.
     Ingest(Arc<Ingest>),
     /// The key is removed, by cleanup or by garbage collection.
-    Remove { leaf_delta: LeafDelta },
+    Remove {
+        leaf_delta: LeafDelta,
+        /// Whether the key only moves away, because this node is not one of its replicas. The change log omits it.
+        is_transfer: bool,
+    },
     /// A hint is stored for a node that lacks the key's newest versions.
     Hint(Hint),
     /// These operations on the key were replaced while this shard lacked the key.
@@ -382,7 +386,7 @@ impl Mutation {
     /// Returns the change to the partition's Merkle tree, or `None` unless a single key's versions change.
     pub fn leaf_delta(&self) -> Option<LeafDelta> {
         match self {
-            Mutation::Merge { leaf_delta, .. } | Mutation::Remove { leaf_delta } => Some(*leaf_delta),
+            Mutation::Merge { leaf_delta, .. } | Mutation::Remove { leaf_delta, .. } => Some(*leaf_delta),
             Mutation::Ingest(_)
             | Mutation::Replaced(_)
             | Mutation::Hint(_)
@@ -393,6 +397,11 @@ impl Mutation {
 }
 
 impl Append {
+    /// Returns whether the record only moves its key between nodes, and so is no change.
+    pub fn is_transfer(&self) -> bool {
+        matches!(self.mutation, Mutation::Merge { is_transfer: true, .. } | Mutation::Remove { is_transfer: true, .. })
+    }
+
     /// Returns the partition that the record changes.
     pub fn partition(&self, ring: Ring) -> Partition {
         match self.mutation {

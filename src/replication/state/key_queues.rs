@@ -19,7 +19,7 @@ use crate::causality::deletion::Deletion;
 use crate::causality::entries::EncodedEntry;
 use crate::causality::{Operation, Replacement, Version, VersionSet};
 use crate::collections::table::Table;
-use crate::ids::{LoadId, Lsn};
+use crate::ids::{ClusterVersion, LoadId, Lsn};
 use crate::io::ingest::{Ingest, Run};
 use crate::io::{Append, Cached, Effect, LoadMode, Mutation};
 use crate::limits::MIN_LARGE_SET_BYTES;
@@ -256,7 +256,8 @@ impl ShardState {
         pulled: &Arc<VersionSet>,
         newest: KeyVersions,
     ) -> (KeyVersions, Lsn) {
-        let is_transfer = newest.is_none() && !self.is_readable_replica(self.ring.partition(key));
+        let is_transfer =
+            newest.is_none() && !self.is_readable_replica(self.ring.partition(key)) && self.marks_transfers();
         self.merge_as(key, pulled, newest, is_transfer)
     }
 
@@ -484,7 +485,19 @@ impl ShardState {
             self.ballots.on_register_removed();
         }
         self.recent_changes.forget_key(partition, &key);
-        self.append_versions(key, None, Mutation::Remove { leaf_delta })
+        self.append_drop(key, leaf_delta)
+    }
+
+    /// Appends the [`Mutation::Remove`] of a key.
+    pub(crate) fn append_drop(&mut self, key: Key, leaf_delta: LeafDelta) -> Lsn {
+        let is_replica = self.view.is_write_replica(self.view.me, self.ring.partition(&key));
+        let is_transfer = !is_replica && self.marks_transfers();
+        self.append_versions(key, None, Mutation::Remove { leaf_delta, is_transfer })
+    }
+
+    /// Returns whether the WAL may mark a record as a transfer.
+    fn marks_transfers(&self) -> bool {
+        self.view.version >= ClusterVersion::FOURTH
     }
 
     /// Appends a mutation that leaves the key's versions unchanged, such as a hint.

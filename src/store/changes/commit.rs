@@ -3,8 +3,6 @@
 use sloop_replication::ids::{LogId, Lsn};
 use sloop_replication::io::{Append, Mutation};
 use sloop_replication::merkle::{KeyContent, LeafDelta};
-use sloop_replication::ring::View;
-use sloop_wire::ring::Ring;
 use sloop_wire::types::WallTime;
 
 use super::format::put_key;
@@ -25,15 +23,12 @@ pub struct CommitKeys {
 impl CommitKeys {
     /// Collects the keys of a group commit at the cluster time `time`. Omits those that only move, because they are
     /// copied to a new replica or removed from a former one.
-    pub fn of_appends(log: LogId, appends: &[Append], view: &View, time: WallTime) -> CommitKeys {
-        let ring = Ring::new(view.layout.partitions());
+    pub fn of_appends(log: LogId, appends: &[Append], time: WallTime) -> CommitKeys {
         let mut keys = Vec::with_capacity(appends.iter().map(|append| 2 + append.key.as_bytes().len()).sum());
-        for Append { key, mutation, .. } in appends {
+        for Append { key, mutation, .. } in appends.iter().filter(|append| !append.is_transfer()) {
             let is_change = match mutation {
-                Mutation::Merge { is_transfer, .. } => !is_transfer,
-                Mutation::Remove { leaf_delta } => {
-                    may_be_expiry(*leaf_delta) && view.is_write_replica(view.me, ring.partition(key))
-                }
+                Mutation::Merge { .. } => true,
+                Mutation::Remove { leaf_delta, .. } => may_be_expiry(*leaf_delta),
                 _ => false,
             };
             if is_change {
@@ -43,10 +38,11 @@ impl CommitKeys {
         CommitKeys { log, through: appends.last().map_or(Lsn(0), |last| last.lsn), time, keys }
     }
 
-    /// Collects the key of a replayed record. Recovery has no view, so it may take a key that moves for a change.
+    /// Collects the key of a replayed record, by the same rules.
     pub(super) fn of_record(log: LogId, record: &LoggedRecord, time: WallTime) -> CommitKeys {
         let mut keys = Vec::new();
         match record.raw.decode() {
+            _ if record.raw.is_transfer() => {}
             Ok(Record::Versions { key, .. }) => put_key(&mut keys, key.as_bytes()),
             Ok(Record::Drop { key, leaf_delta }) if may_be_expiry(leaf_delta) => put_key(&mut keys, key.as_bytes()),
             _ => {}

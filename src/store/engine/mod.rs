@@ -541,7 +541,7 @@ impl Engine {
         match mutation {
             Mutation::Merge { merged, leaf_delta, .. } => self.apply_versions(key, Some(merged), *leaf_delta),
             Mutation::Ingest(ingest) => self.apply_ingest(record, ingest),
-            Mutation::Remove { leaf_delta } => self.apply_versions(key, None, *leaf_delta),
+            Mutation::Remove { leaf_delta, .. } => self.apply_versions(key, None, *leaf_delta),
             Mutation::Replaced(_) => {}
             Mutation::Hint(hint) => self.memtable.add_hint(key, *hint),
             Mutation::HintDelivered { target } => self.memtable.delete_hint(key, *target),

@@ -380,7 +380,7 @@ mod tests {
         let first = shard.insert("a", b"1");
         let stored = versions_of(&first);
         let leaf_delta = LeafDelta::between(&key("a"), Some(&stored), None);
-        let dropped = shard.append("a", Mutation::Remove { leaf_delta });
+        let dropped = shard.append("a", Mutation::Remove { leaf_delta, is_transfer: false });
         assert_eq!(recover_key(&[&dropped], Some(&stored)), Ok((None, 0)));
 
         let again = shard.put_sibling("a", b"2", &VersionSet::default());

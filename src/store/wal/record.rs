@@ -20,7 +20,7 @@
 //!                       [queued at varint]                               and to its garbage collection queues
 //! ```
 //! Integers are little-endian. Versions, entries, replacements and acceptor records are encoded as on the network.
-//! `counted` is 1 if the hint counted towards W.
+//! `counted` is 1 if the hint counted towards W. Kinds 2, 3 and 6 add 128 if the key only moves between nodes.
 //!
 //! In a leaf delta, `contents` describes the key before (2 bits) and after (the next 2 bits): 0 absent, 1 a value that
 //! never expires, 2 only expiring values, 3 only tombstones, 4 fields that expire together. The upper half of that
@@ -61,6 +61,9 @@ pub(crate) const DROP: u8 = 6;
 const REPLACED: u8 = 7;
 const INGEST: u8 = 8;
 const ACCEPTOR: u8 = 9;
+
+/// The flag in a record's kind that keeps it out of the change log. It needs cluster version 4.
+const TRANSFER: u8 = 128;
 
 /// A decoded WAL record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -201,6 +204,11 @@ impl RawRecord {
         RECORD_HEADER_BYTES + self.payload.len()
     }
 
+    /// Returns whether the record only moves its key between nodes.
+    pub fn is_transfer(&self) -> bool {
+        self.kind & TRANSFER != 0
+    }
+
     /// Returns the number of keys that the record changes, which is 1 except for a transferred page.
     pub fn keys(&self) -> usize {
         if self.kind == INGEST
@@ -224,8 +232,8 @@ impl RawRecord {
             return reader.finish().map(|()| record);
         }
         let key = Key::new(reader.bytes16("key", MAX_KEY_BYTES)?)?;
-        let record = match self.kind {
-            FULL_STATE | DELTA => get_versions_record(&mut reader, key, self.kind == FULL_STATE)?,
+        let record = match self.kind & !TRANSFER {
+            kind @ (FULL_STATE | DELTA) => get_versions_record(&mut reader, key, kind == FULL_STATE)?,
             HINT => {
                 let target = NodeId(reader.u64("target")?);
                 Record::Hint { key, hint: Hint { target, counted: reader.flag("counted")? } }
@@ -313,7 +321,8 @@ fn put_leaf_delta(out: &mut Vec<u8>, LeafDelta { digest, before, after, bytes, q
 
 /// Appends an encoded record to `out`.
 pub fn put_append(out: &mut Vec<u8>, salt: SegmentSalt, append: &Append) {
-    put_record(out, salt, append.lsn, kind(append), |out| {
+    let flag = if append.is_transfer() { TRANSFER } else { 0 };
+    put_record(out, salt, append.lsn, kind(append) | flag, |out| {
         match append.mutation {
             Mutation::Acceptor(partition, _) => out.put_u16_le(partition.0),
             _ => put_bytes16(out, append.key.as_bytes()),
@@ -324,7 +333,7 @@ pub fn put_append(out: &mut Vec<u8>, salt: SegmentSalt, append: &Append) {
                 encoding::put_versions(out, incoming);
             }
             Mutation::Ingest(ingest) => put_entries(out, ingest.run.entries()),
-            Mutation::Remove { leaf_delta } => put_leaf_delta(out, *leaf_delta),
+            Mutation::Remove { leaf_delta, .. } => put_leaf_delta(out, *leaf_delta),
             Mutation::Replaced(replaced) => encoding::put_replacements(out, replaced),
             Mutation::Hint(Hint { target, counted }) => {
                 out.put_u64_le(target.0);
@@ -409,6 +418,15 @@ mod tests {
     }
 
     #[test]
+    fn transfer_is_marked_in_the_kind() {
+        let leaf_delta = LeafDelta::default();
+        let append = TestShard::new().append("k", Mutation::Remove { leaf_delta, is_transfer: true });
+        let raw = RawRecord::read(&encoded(&append), 0, SALT).unwrap();
+        assert_eq!((raw.kind, raw.is_transfer()), (134, true));
+        assert_eq!(raw.decode().unwrap(), Record::Drop { key: key("k"), leaf_delta });
+    }
+
+    #[test]
     fn records_match_golden_bytes() {
         let mut header_bytes = Vec::new();
         batch_header().put(&mut header_bytes);
@@ -429,7 +447,7 @@ mod tests {
         let others = [
             hint,
             Mutation::HintDelivered { target },
-            Mutation::Remove { leaf_delta },
+            Mutation::Remove { leaf_delta, is_transfer: false },
             Mutation::Replaced(vec![replacement()]),
         ]
         .map(|mutation| shard.append("k", mutation));
@@ -532,7 +550,8 @@ mod tests {
                 let (queued_at, time_bytes) = if before.queue().is_some() { (1 << 41, 6) } else { (0, 0) };
                 let leaf_delta =
                     LeafDelta { digest: u64::MAX - 5, before, after, bytes, queued_at: WallTime(queued_at) };
-                assert_eq!(read(Mutation::Remove { leaf_delta }), Record::Drop { key: key("k"), leaf_delta });
+                let removal = Mutation::Remove { leaf_delta, is_transfer: false };
+                assert_eq!(read(removal), Record::Drop { key: key("k"), leaf_delta });
                 let mut encoded = Vec::new();
                 put_leaf_delta(&mut encoded, leaf_delta);
                 let length =

@@ -544,7 +544,7 @@ fn dropped_key_stays_absent_and_is_flushed() {
     let full = summary(&engine);
 
     let leaf_delta = LeafDelta::between(&key("a"), Some(&versions_of(&put)), None);
-    engine.append(shard.append("a", Mutation::Remove { leaf_delta }));
+    engine.append(shard.append("a", Mutation::Remove { leaf_delta, is_transfer: false }));
     assert_eq!(
         (engine.lookup(&key("a")), summary(&engine)),
         (Lookup::Found(versions_of(&put)), full),

@@ -139,7 +139,7 @@ impl World {
             return;
         }
         let leaf_delta = LeafDelta::between(&key(name), self.newest(&key(name)).map(|versions| &**versions), None);
-        let append = self.shard.append(name, Mutation::Remove { leaf_delta });
+        let append = self.shard.append(name, Mutation::Remove { leaf_delta, is_transfer: false });
         self.unflushed.insert(append.key.clone(), None);
         self.commit(append);
     }

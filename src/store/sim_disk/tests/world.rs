@@ -328,7 +328,7 @@ impl World {
         let mutation = match self.rng.below(12) {
             0..=5 => self.write(core, &key),
             6 | 7 => self.receive(&key),
-            8 => Mutation::Remove { leaf_delta: self.leaf_delta(&key, None) },
+            8 => Mutation::Remove { leaf_delta: self.leaf_delta(&key, None), is_transfer: false },
             9 => Mutation::Replaced(vec![self.replacement()]),
             10 => Mutation::Hint(Hint { target: self.node(), counted: self.rng.percent(50) }),
             _ => Mutation::HintDelivered { target: self.node() },

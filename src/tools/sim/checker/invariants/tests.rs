@@ -85,8 +85,10 @@ fn only_garbage_may_be_removed() {
     let mut fixture = Fixture::new(3);
     fixture.model.config.tombstone_grace = Duration::from_secs(10);
     let tombstone = version_set(&[(1, 1)], &[&version(dot(1, 1), None)]);
-    let (purge, drop) =
-        (append(Mutation::Remove { leaf_delta: LeafDelta::default() }), append_merge(&tombstone, &tombstone));
+    let (purge, drop) = (
+        append(Mutation::Remove { leaf_delta: LeafDelta::default(), is_transfer: false }),
+        append_merge(&tombstone, &tombstone),
+    );
     let mut is_allowed = |stored, append, now_ms| {
         fixture.store(0, stored);
         fixture.model.nodes[0].latest_time = WallTime(now_ms);

@@ -7,7 +7,7 @@ Run this once for each release, and add the new directory's checksum to that tes
 
 cluster.tar.gz  the data directories of three nodes that were killed with SIGKILL; n2 has missed most writes
 backup.gz       a backup of that cluster
-expected.json   what the clients wrote, and the contexts and revisions that they received
+expected.json   what the clients wrote, and the contexts, revisions and cursor that they received
 commit          the commit of the binary, which `.ci/run upgrade` builds
 """
 
@@ -32,6 +32,7 @@ START_SECONDS = 1_577_836_800
 EXPIRES_AT_MILLIS = 4_102_444_800_000  # 2100
 LARGE_REPEAT = 4_000
 OPTIONS = ["--cores", "1", "--memory", "96MiB", "--partitions", "16", "--cluster-secret", "open-sesame-for-all-nodes"]
+OPTIONS += ["--change-retention", "1h"]
 
 
 class Node(launcher.Node):
@@ -103,6 +104,12 @@ class Writer:
             expected = {"values": ["1", "42"], "fields": {"a": "1"}, "counters": {"n": 42}}
             self.write("PATCH", f"{stage}/fields", expected, json.dumps(patch))
 
+        key = f"{stage}/cart"
+        for patch in [{"set": {"a": "1"}, "add": {"n": 7, "removed": 5}}, {"remove": ["removed"]}]:
+            expected = {"values": ["1", "7"], "fields": {"a": "1"}, "counters": {"n": 7}, "removedCounter": "removed"}
+            self.write("PATCH", key, expected, json.dumps(patch), {"X-Sloop-Ttl": "30000d"})
+        expected["fieldsExpireAtMillis"] = json.loads(self.node.request("GET", f"/kv/{key}"))["fieldsExpireAtMillis"]
+
         self.write("POST", f"={stage}/counter?add=50", {"values": ["50"]})
         self.write("POST", f"={stage}/counter?add=-8", {"values": ["42"]})
 
@@ -140,6 +147,7 @@ def populate(nodes, backup):
     wait_for_metric(survivors, "sloop_compaction_written_bytes_total", lambda total: total > 0)
     wait_for_metric(survivors, "sloop_compaction_debt_bytes", lambda total: total == 0)
     nodes[0].run("wait", "--for", "converged")
+    cursor = json.loads(nodes[0].request("GET", "/changes?cursor=now"))["cursor"]
 
     nodes[2].kill()
     writer.written.clear()
@@ -155,7 +163,8 @@ def populate(nodes, backup):
     nodes[0].run("backup", "create", backup)
     # Nothing waits for a hint to be durable, but this write follows the hints in both logs.
     writer.put("logged/empty", "")
-    return {"hints": hints, "keys": writer.keys, "redis": writer.redis}
+    changes = {"cursor": cursor, "keys": sorted(writer.written)}
+    return {"changes": changes, "hints": hints, "keys": writer.keys, "redis": writer.redis}
 
 
 def verify_files(node):

@@ -1,7 +1,7 @@
 //! Reads what `tests/releases/generate.py` has recorded: the backup of every release, and the data directories of those
 //! that this build can open.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use sloop_admin_api::scrub::ClusterScrubs;
 use sloop_replication::ids::ClusterVersion;
 
+use super::change_feed;
 use super::test_cluster::{MIXED_CORES, TestCluster};
 use crate::command::{Run, sloop};
 use crate::harness::{NodeBuilder, TestNode, base64, eventually, list_files};
@@ -18,7 +19,8 @@ use crate::redis::RedisClient;
 
 /// The CRC-32C of each release's files. Users have such data, so fix the code that reads it instead of changing a file.
 /// An entry changes only once, when the release's data directories become too old and are deleted.
-const CHECKSUMS: &[(&str, u32)] = &[("0.1.0", 0xe165d292), ("0.2.0", 0x0d06ce7c), ("0.3.0", 0xb07c5bff)];
+const CHECKSUMS: &[(&str, u32)] =
+    &[("0.1.0", 0xe165d292), ("0.2.0", 0x0d06ce7c), ("0.3.0", 0xb07c5bff), ("0.4.0", 0x03e90b22)];
 
 /// The contents of `expected.json`.
 #[derive(Deserialize)]
@@ -28,6 +30,14 @@ struct Expected {
     keys: BTreeMap<String, ExpectedKey>,
     /// Redis commands and their replies, one for each Redis key.
     redis: BTreeMap<String, String>,
+    changes: Option<ExpectedChanges>,
+}
+
+/// A cursor of the change feed, and the keys that were written after it.
+#[derive(Deserialize)]
+struct ExpectedChanges {
+    cursor: String,
+    keys: BTreeSet<String>,
 }
 
 #[derive(Deserialize)]
@@ -42,6 +52,9 @@ struct ExpectedKey {
     context: Option<String>,
     fields: Option<Value>,
     counters: Option<Value>,
+    fields_expire_at_millis: Option<u64>,
+    /// The name of a counter that was added to and then removed.
+    removed_counter: Option<String>,
 }
 
 impl Expected {
@@ -63,6 +76,7 @@ impl Expected {
                 assert_eq!(found["siblings"][0]["expiresAtMillis"].as_u64(), expected.expires_at_millis, "{key}");
                 assert_eq!(found.get("fields"), expected.fields.as_ref(), "{key}");
                 assert_eq!(found.get("counters"), expected.counters.as_ref(), "{key}");
+                assert_eq!(found["fieldsExpireAtMillis"].as_u64(), expected.fields_expire_at_millis, "{key}");
                 live_keys += 1;
             }
         }
@@ -85,6 +99,10 @@ impl Expected {
             if let Some(counters) = &expected.counters {
                 node.run(&["patch", key, "--add", "n=1"]).ok();
                 assert_eq!(node.get(&format!("/kv/{key}")).ok()["counters"]["n"], counters["n"].as_i64().unwrap() + 1);
+            }
+            if let Some(name) = &expected.removed_counter {
+                node.run(&["patch", key, "--add", &format!("{name}=1")]).ok();
+                assert_eq!(node.get(&format!("/kv/{key}")).ok()["counters"][name], 1, "{key}");
             }
             if let Some(revision) = expected.revision {
                 let etag = format!("\"{revision}\"");
@@ -150,7 +168,8 @@ fn recorded_files_are_unchanged() {
 /// Returns a stopped cluster with the data directories of a release.
 fn recorded_cluster(release: &Path) -> TestCluster {
     // A periodic scrub could correct a Merkle tree before the test sees the mismatch.
-    let mut cluster = TestCluster::empty(&["--scrub-interval", "never", "--anti-entropy-interval", "200ms"]);
+    let flags = ["--scrub-interval", "never", "--anti-entropy-interval", "200ms"];
+    let mut cluster = TestCluster::empty(&[&flags[..], &change_feed::FLAGS].concat());
     cluster.cores = MIXED_CORES;
     let archive = File::open(release.join("cluster.tar.gz")).unwrap();
     tar::Archive::new(GzDecoder::new(archive)).unpack(cluster.path("")).unwrap();
@@ -207,6 +226,10 @@ fn cluster_starts_on_data_of_recent_releases() {
         eventually("the hints are delivered", || cluster.sum("sloop_hints_delivered_total") >= expected.hints);
         cluster.wait_for_hint_delivery();
         cluster.wait_for_convergence(0);
+        if let Some(changes) = &expected.changes {
+            fs::write(cluster.path("cursor"), &changes.cursor).unwrap();
+            assert_eq!(change_feed::catch_up(&cluster, 0), changes.keys);
+        }
         check_scrub(&cluster);
         for node in cluster.nodes() {
             expected.check_reads(node);

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares what a session costs over its whole life on sloop and on Valkey. A run takes about six minutes.
+"""Compares what a session costs over its whole life on sloop and on Valkey. A run takes about 20 minutes.
 
     cargo build --release && benches/compare/sessions.py
 
@@ -19,6 +19,7 @@ import socket
 import sys
 import time
 from collections import deque
+from itertools import groupby
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
@@ -30,7 +31,9 @@ import harness  # noqa: E402
 CONNECTIONS = 48
 VALUE_BYTES = 300
 TTL_SECONDS = 10
-ROUND_SECONDS = 20
+
+# A round covers a whole cycle of sloop's flushes and compactions.
+ROUND_SECONDS = 120
 
 # A session's commands, and its age at each. The second read succeeds only because the session was extended.
 STEPS = [(b"SET", 0), (b"GET", 1), (b"EXPIRE", 5), (b"GET", 11)]
@@ -43,6 +46,7 @@ METRICS = {
     "cpu_us": "Server CPU µs per session",
     "written_kib": "KiB written per session",
     "p99_ms": "p99 latency in ms",
+    "p999_ms": "p99.9 latency in ms",
     "rss_mib": "Resident memory in MiB",
 }
 
@@ -130,35 +134,44 @@ def written_kib(cluster):
     return sum(int(re.search(r"^write_bytes: (\d+)", text, re.MULTILINE)[1]) for text in files) / 1024
 
 
-def measure_rounds(options, results, cluster, load, warmup_seconds):
-    load.run(LIFETIME_SECONDS if options.quick else warmup_seconds)
+def measure_round(options, cluster, load):
     seconds = 1 if options.quick else ROUND_SECONDS
-    for number in range(1, options.rounds + 1):
-        cpu_seconds, kib = cluster.cpu_seconds(), written_kib(cluster)
-        latencies, sessions = load.run(seconds), options.rate * seconds
-        figures = {
-            "cpu_us": (cluster.cpu_seconds() - cpu_seconds) * 1e6 / sessions,
-            "written_kib": (written_kib(cluster) - kib) / sessions,
-            "p99_ms": latencies[len(latencies) * 99 // 100] * 1000,
-            "rss_mib": cluster.rss_mib(),
-            "failed": load.failed,
-        }
-        results.add("sessions", f"{options.rate:,} per second", cluster.name, number, figures)
-        load.failed = 0
+    cpu_seconds, kib = cluster.cpu_seconds(), written_kib(cluster)
+    latencies, sessions = load.run(seconds), options.rate * seconds
+    failed, load.failed = load.failed, 0
+    return {
+        "cpu_us": (cluster.cpu_seconds() - cpu_seconds) * 1e6 / sessions,
+        "written_kib": (written_kib(cluster) - kib) / sessions,
+        "p99_ms": latencies[len(latencies) * 99 // 100] * 1000,
+        "p999_ms": latencies[len(latencies) * 999 // 1000] * 1000,
+        "rss_mib": cluster.rss_mib(),
+        "failed": failed,
+    }
+
+
+def warm_up(workspace, options, program):
+    """Starts sloop or another server, and loads it until it removes keys as fast as they are created."""
+    is_sloop = program == "sloop"
+    cluster = harness.start_sloop(workspace, options, nodes=3) if is_sloop else start_peer(workspace, options, program)
+    ports = [port + 2 for port in cluster.ports] if is_sloop else cluster.ports
+    load = Load(workspace, ports, options.rate, waits=not is_sloop)
+    load.run(LIFETIME_SECONDS + (COLLECTION_SECONDS if is_sloop and not options.quick else 0))
+    return cluster, load
 
 
 def measure(workspace, options, results):
-    program = "valkey-server" if shutil.which("valkey-server") else "redis-server"
-    harness.require({program: "valkey-server"})
-    version = results.setup["versions"][program] = harness.output_of(program, "--version")
+    peer = "valkey-server" if shutil.which("valkey-server") else "redis-server"
+    harness.require({peer: "valkey-server"})
+    version = results.setup["versions"][peer] = harness.output_of(peer, "--version")
     if tuple(map(int, re.search(r"v=(\d+)\.(\d+)", version).groups())) < (7, 2):
-        sys.exit(f"{program} is too old for WAITAOF: install Valkey, or Redis 7.2 or later")
-    with harness.Workspace(workspace.path) as inner:
-        sloop = harness.start_sloop(inner, options, nodes=3)
-        load = Load(inner, [port + 2 for port in sloop.ports], options.rate, waits=False)
-        measure_rounds(options, results, sloop, load, LIFETIME_SECONDS + COLLECTION_SECONDS)
-    peer = start_peer(workspace, options, program)
-    measure_rounds(options, results, peer, Load(workspace, peer.ports, options.rate, waits=True), LIFETIME_SECONDS)
+        sys.exit(f"{peer} is too old for WAITAOF: install Valkey, or Redis 7.2 or later")
+    # An idle cluster would go on collecting keys during the other's round, so only consecutive rounds share one.
+    for program, rounds in groupby(harness.alternate(options.rounds, ["sloop", peer]), key=lambda turn: turn[1]):
+        with harness.Workspace(workspace.path) as inner:
+            cluster, load = warm_up(inner, options, program)
+            for number, _ in rounds:
+                figures = measure_round(options, cluster, load)
+                results.add("sessions", f"{options.rate:,} per second", cluster.name, number, figures)
 
 
 def report(results):

@@ -4,9 +4,11 @@
 //! 2. In a quiescent cluster, the copy equals the data, unless a majority of a key's replicas has left or lost its log.
 //! 3. A cursor expires only if a majority of N logs was lost, and a key that has not changed is not reported again.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_replication::causality::{CausalHistory, Context};
+use sloop_replication::ids::Lsn;
 use sloop_replication::io::{Append, Mutation};
 use sloop_replication::quorum::Quorums;
 use sloop_replication::ring::{Standing, View};
@@ -26,6 +28,8 @@ pub(super) struct Changes {
     created_at: BTreeMap<Dot, Instant>,
     /// When a node last stored or removed each key.
     stored_at: BTreeMap<Key, Instant>,
+    /// The last record of each node and key, if it is a change that is not durable yet.
+    unsynced: BTreeMap<(usize, Key), Lsn>,
     /// When the consumer last started without a cursor.
     started_at: Instant,
     /// Only the writes that were created after this time are certain to be reflected after a complete page.
@@ -82,7 +86,14 @@ impl Invariant for Changes {
         }
         match observation {
             Observation::Appended { node, append, is_new, .. } => self.on_append(model, now, *node, append, *is_new),
-            Observation::Durable { append, .. } => _ = self.stored_at.insert(append.key.clone(), now),
+            Observation::Durable { node, append, .. } => {
+                self.stored_at.insert(append.key.clone(), now);
+                if let Entry::Occupied(unsynced) = self.unsynced.entry((*node, append.key.clone()))
+                    && *unsynced.get() <= append.lsn
+                {
+                    unsynced.remove();
+                }
+            }
             Observation::ViewChanged { view, .. } => self.on_view(now, view),
             Observation::Feed(event) => return self.on_event(model, now, event),
             _ => {}
@@ -107,10 +118,11 @@ impl Changes {
         let may_expire = model.nodes[node].data.get(&append.key).is_some_and(|stored| {
             stored.has_expiring_fields() || stored.as_slice().iter().any(|version| version.expires_at().is_some())
         });
-        if let Some(changed) = &mut self.changed
-            && (is_new || may_expire)
-        {
-            changed.insert(append.key.clone());
+        if is_new || may_expire {
+            self.unsynced.insert((node, append.key.clone()), append.lsn);
+            if let Some(changed) = &mut self.changed {
+                changed.insert(append.key.clone());
+            }
         }
     }
 
@@ -150,7 +162,8 @@ impl Changes {
             FeedEvent::CaughtUp { requested_at } => {
                 self.caught_up_at = requested_at;
                 let is_recent = |(_, stored_at): &(&Key, &Instant)| **stored_at >= requested_at;
-                self.changed = Some(self.stored_at.iter().filter(is_recent).map(|(key, _)| key.clone()).collect());
+                let recent = self.stored_at.iter().filter(is_recent).map(|(key, _)| key);
+                self.changed = Some(recent.chain(self.unsynced.keys().map(|(_, key)| key)).cloned().collect());
                 self.earlier_losses = std::mem::take(&mut self.losses);
                 for view in model.nodes.iter().filter(|node| node.is_alive).filter_map(|node| node.view.as_ref()) {
                     self.on_view(now, view);

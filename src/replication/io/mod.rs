@@ -225,7 +225,8 @@ pub enum Mutation {
         /// `incoming`.
         replaced: SmallVec<[Replacement; 1]>,
         leaf_delta: LeafDelta,
-        /// Whether the key has only moved here, to a replica that is being filled. The change log omits it.
+        /// Whether the record only copies the key to a replica that is being filled, or only its replaced operations.
+        /// The change log omits it.
         is_transfer: bool,
     },
     /// Keys that the shard does not have are added in bulk.

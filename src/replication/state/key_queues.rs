@@ -256,9 +256,8 @@ impl ShardState {
         pulled: &Arc<VersionSet>,
         newest: KeyVersions,
     ) -> (KeyVersions, Lsn) {
-        let is_transfer =
-            newest.is_none() && !self.is_readable_replica(self.ring.partition(key)) && self.marks_transfers();
-        self.merge_as(key, pulled, newest, is_transfer)
+        let is_first_copy = newest.is_none() && !self.is_readable_replica(self.ring.partition(key));
+        self.merge_as(key, pulled, newest, is_first_copy)
     }
 
     fn merge_as(
@@ -266,7 +265,7 @@ impl ShardState {
         key: &Key,
         incoming: &Arc<VersionSet>,
         newest: KeyVersions,
-        is_transfer: bool,
+        is_first_copy: bool,
     ) -> (KeyVersions, Lsn) {
         if self.detect_fork(newest.as_deref(), incoming) {
             match &newest {
@@ -305,6 +304,7 @@ impl ShardState {
             && replaced.iter().all(|r| incoming.as_slice().iter().any(|by| by.replaced().contains(&r.operation)));
         // `Append::needs_earlier_records` compares the pointers, so any other result needs its own `Arc`.
         let merged = if is_self_contained { Arc::clone(&incoming) } else { Arc::new(Arc::unwrap_or_clone(merged)) };
+        let is_transfer = (is_first_copy || is_known) && self.marks_transfers();
         let mutation = Mutation::Merge { merged: Arc::clone(&merged), incoming, replaced, leaf_delta, is_transfer };
         let lsn = self.append_versions(key.clone(), Some(Arc::clone(&merged)), mutation);
         (Some(merged), lsn)

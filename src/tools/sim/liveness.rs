@@ -10,7 +10,7 @@ use sloop_replication::quorum::Quorums;
 use sloop_replication::ring::{Layout, View};
 use sloop_wire::message::{Delete, Expiry, FieldChange, Get, ListKeys, Patch, Put, Request, RequestOptions, WriteMode};
 use sloop_wire::quorum::LOCAL_QUORUM;
-use sloop_wire::types::NodeId;
+use sloop_wire::types::{Key, NodeId};
 
 use crate::assumptions;
 use crate::cluster::Cluster;
@@ -102,8 +102,17 @@ pub(super) fn random_request(world: &mut World, client: usize, timeout: Duration
 /// Whether the core has the nodes that docs/concepts/guarantees.md asks for, in each layout of a change.
 pub(super) fn can_serve(cluster: &Cluster, core: &[NodeIndex], node: NodeIndex, request: &Request) -> bool {
     let Some(view) = cluster.nodes[node].view() else { return false };
+    if 2 * core.len() <= cluster.members().len() && request.key().is_some_and(|key| has_lease(cluster, core, key)) {
+        return false;
+    }
     // A node that has left the cluster is about to stop.
     view.write_layouts().all(|layout| layout.contains(view.me) && has_quorum(cluster, core, view, layout, request))
+}
+
+/// Whether the core stores a linearizable key with a TTL. Its requests need the time from a majority of the members.
+fn has_lease(cluster: &Cluster, core: &[NodeIndex], key: &Key) -> bool {
+    let mut copies = core.iter().filter_map(|node| cluster.env.checker.model.nodes[*node].data.get(key));
+    key.is_linearizable() && copies.any(|copy| copy.with_values().any(|(version, _)| version.expires_at().is_some()))
 }
 
 fn has_quorum(cluster: &Cluster, core: &[NodeIndex], view: &View, layout: &Layout, request: &Request) -> bool {

@@ -622,7 +622,7 @@ async fn load_saves_a_cursor_only_after_the_keys_before_it() {
         {"cursor":"first"}
         {"key":"a","siblings":[{"value":"1"}]}
         {"cursor":"second"}
-        {"cursor":"thi"#;
+        {"cursor":"th"#;
 
     shell.node.inject(Fault::Reject(ServerError::Forbidden { reason: "no".into() })).await;
     shell.load(&words, truncated).await.unwrap_err();

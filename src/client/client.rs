@@ -98,6 +98,7 @@ impl Client {
     /// # Errors
     /// [`Error::Server`] if the key is invalid or the node cannot read it, and [`Error::Connection`] or
     /// [`Error::Deadline`] if the node does not respond.
+    #[doc(hidden)]
     pub async fn local_versions(&self, key: impl AsRef<[u8]>) -> Result<VersionList> {
         match self.request(Request::Siblings(Key::new(key)?)).await? {
             Reply::Siblings(versions) => Ok(versions),
@@ -110,6 +111,7 @@ impl Client {
     /// # Errors
     /// Fails if the key is invalid or no node returns the ring. The error of an individual replica is reported in its
     /// [`ReplicaState`].
+    #[doc(hidden)]
     pub async fn replica_states(&self, key: impl AsRef<[u8]>) -> Result<Vec<ReplicaState>> {
         Ok(self.replica_states_in_partition(&[Key::new(key)?]).await?.remove(0))
     }

@@ -37,15 +37,19 @@ struct Manual;
 
 pub use sloop_wire::message::{
     ContextError, EditError, EditResult, NodeInfo, OperationNumber, Precondition, QuorumReport, ServerError, Sibling,
-    VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
+    VersionLimit, WriteMode, WriteResult,
 };
+#[doc(hidden)]
+pub use sloop_wire::message::{VersionInfo, VersionList};
 pub use sloop_wire::pager::{Cursor, CursorError};
 pub use sloop_wire::quorum::LOCAL_QUORUM;
 pub use sloop_wire::request::RequestTooLarge;
 pub use sloop_wire::types::{ClusterId, CoreId, Dot, Key, LengthError, OperationId, Value, WallTime};
 
 pub use self::changes::{ChangePage, Changes};
-pub use self::client::{Client, ReplicaState};
+pub use self::client::Client;
+#[doc(hidden)]
+pub use self::client::ReplicaState;
 pub use self::config::{ClientConfig, IntoAddrs};
 pub use self::error::{Error, Result};
 pub use self::lock::Lock;

@@ -132,6 +132,8 @@ impl SimNode {
             self.cores.salt = record.boot.shard_map.salt;
         }
         self.store = empty_store(self.cores);
+        // A delayed request may still name a position in the log of the replaced disk.
+        self.store.has_change_log_fault = record.generation > 0;
         self.persisted = Some(state);
         Some(())
     }

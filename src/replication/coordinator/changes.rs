@@ -300,3 +300,28 @@ fn is_dead_replica(view: &View, node: NodeId) -> bool {
     let is_removed = view.member(node).is_some_and(|member| member.is_removed);
     view.write_layouts().any(|layout| layout.contains(node) && (is_removed || !view.has_data(layout, node)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ring::{NodeRecord, ReplicationConfig};
+
+    /// Random runs rarely need these logs, because the other replicas of a key report it too.
+    #[test]
+    fn log_that_a_cursor_has_never_seen_is_read_from_its_start_or_lost() {
+        let start = ReadState::At(LogPosition::default());
+        for (generation, standing, state, is_lost) in [
+            (0, Standing::Active, start, false),
+            (0, Standing::Leaving, start, false),
+            (0, Standing::Removed, ReadState::Finished, true),
+            (1, Standing::Active, start, true),
+        ] {
+            let [mut view, ..] = View::three_nodes(ReplicationConfig::default());
+            let mut cursor = new_cursor(&view);
+            let node = NodeId::from_name("joined");
+            view.records = [NodeRecord { node, generation, standing }].into();
+            update_members(&mut cursor, &view);
+            assert_eq!(cursor.members[&node], MemberPosition { generation, state, is_lost }, "{standing:?}");
+        }
+    }
+}

@@ -1,18 +1,19 @@
 //! Keeps a copy of the cluster with `sloop changes`, which is killed every few seconds, and compares it with a dump.
 
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use serde::Deserialize;
 use sloop_loadgen::workload::Rng;
 use tokio::process::Command;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use crate::{Error, Result, TestRun};
+use crate::{Error, POLL_INTERVAL, Result, TestRun};
 
 /// The longest time for which a consumer runs before it is killed, in milliseconds.
 const MAX_LIFETIME_MS: u64 = 6_000;
@@ -48,7 +49,9 @@ impl Keys {
 
 /// A copy of the cluster, and the file with its cursor.
 pub(crate) struct Consumer {
-    copy: Keys,
+    copy: RefCell<Keys>,
+    /// Whether the next topology change waits for a complete page.
+    must_catch_up: Cell<bool>,
     cursor_file: PathBuf,
     output_file: PathBuf,
 }
@@ -56,40 +59,58 @@ pub(crate) struct Consumer {
 impl Consumer {
     /// Creates a consumer whose files are in `dir`.
     pub(crate) fn new(dir: &Path) -> Consumer {
-        Consumer { copy: Keys::default(), cursor_file: dir.join("cursor"), output_file: dir.join("changes") }
+        Consumer {
+            copy: RefCell::default(),
+            must_catch_up: Cell::new(false),
+            cursor_file: dir.join("cursor"),
+            output_file: dir.join("changes"),
+        }
     }
 
     /// Follows the changes until the run is over.
-    pub(crate) async fn follow(&mut self, run: &TestRun<'_>, mut rng: Rng) -> Result<()> {
+    pub(crate) async fn follow(&self, run: &TestRun<'_>, mut rng: Rng) -> Result<()> {
         while !run.is_over() {
+            if self.must_catch_up.get() {
+                self.must_catch_up.set(!self.catch_up(run).await?);
+                continue;
+            }
             let lifetime = Duration::from_millis(rng.below(MAX_LIFETIME_MS));
             let mut process = self.command(run, &["--follow"])?.spawn()?;
-            // A consumer also exits if it starts while no node accepts connections.
-            if let Ok(status) = timeout(lifetime, process.wait()).await
-                && matches!(status?.code(), Some(1 | 2))
-            {
-                let stderr = process.wait_with_output().await?.stderr;
-                return Err(Error::Failed(format!("sloop changes: {}", String::from_utf8_lossy(&stderr).trim())));
+            if timeout(lifetime, process.wait()).await.is_err() {
+                process.kill().await?;
             }
-            process.kill().await?;
+            check_exit(&process.wait_with_output().await?)?;
             self.apply_output()?;
         }
         Ok(())
     }
 
+    /// Waits until [`Consumer::follow`] has got a complete page, after which another log may be lost.
+    pub(crate) async fn wait_for_complete_page(&self, run: &TestRun<'_>) {
+        self.must_catch_up.set(true);
+        while self.must_catch_up.get() && !run.is_over() {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Applies all changes so far, and returns whether every node has responded.
+    pub(crate) async fn catch_up(&self, run: &TestRun<'_>) -> Result<bool> {
+        let output = self.command(run, &[])?.spawn()?.wait_with_output().await?;
+        check_exit(&output)?;
+        self.apply_output()?;
+        Ok(output.status.success() && output.stderr.is_empty())
+    }
+
     /// Catches up with an idle cluster, and checks the copy. Returns the number of keys that it has compared. A value
     /// that has expired stays in the copy until it is collected, so keys with a TTL are left out.
-    pub(crate) async fn check(&mut self, run: &TestRun<'_>) -> Result<usize> {
-        let output = self.command(run, &[])?.spawn()?.wait_with_output().await?;
-        if !output.status.success() {
-            return Err(Error::Failed(format!("sloop changes: {}", String::from_utf8_lossy(&output.stderr).trim())));
-        }
-        self.apply_output()?;
+    pub(crate) async fn check(self, run: &TestRun<'_>) -> Result<usize> {
+        self.catch_up(run).await?;
+        let copy = self.copy.take();
         let mut dump = Keys::default();
         dump.apply(&run.run_cli(0, &["dump", "--addr", &addresses(run)]).await?)?;
         let mut compared = 0;
-        for key in BTreeSet::from_iter(self.copy.0.keys().chain(dump.0.keys())) {
-            let (copied, dumped) = (self.copy.0.get(key), dump.0.get(key));
+        for key in BTreeSet::from_iter(copy.0.keys().chain(dump.0.keys())) {
+            let (copied, dumped) = (copy.0.get(key), dump.0.get(key));
             if copied == dumped {
                 compared += 1;
             } else if !copied.is_some_and(|line| line.contains("AtMillis\":")) {
@@ -106,13 +127,21 @@ impl Consumer {
         Ok(command)
     }
 
-    fn apply_output(&mut self) -> io::Result<()> {
+    fn apply_output(&self) -> io::Result<()> {
         let output = fs::read(&self.output_file)?;
-        match self.copy.apply(&String::from_utf8_lossy(&output))? {
+        match self.copy.borrow_mut().apply(&String::from_utf8_lossy(&output))? {
             Some(cursor) => fs::write(&self.cursor_file, cursor),
             None => Ok(()),
         }
     }
+}
+
+/// Fails if the cursor has expired or was rejected. A consumer also exits if no node accepts connections.
+fn check_exit(output: &Output) -> Result<()> {
+    if matches!(output.status.code(), Some(1 | 2)) {
+        return Err(Error::Failed(format!("sloop changes: {}", String::from_utf8_lossy(&output.stderr).trim())));
+    }
+    Ok(())
 }
 
 fn addresses(run: &TestRun<'_>) -> String {

@@ -16,8 +16,8 @@ use crate::{Error, POLL_INTERVAL, Result, TestRun};
 const MAX_TIME_UNDER_FAULTS: Duration = Duration::from_secs(8);
 
 impl TestRun<'_> {
-    /// Makes random topology changes, one at a time, until the run is over.
-    pub async fn inject_changes(&self, initial_nodes: usize, mut rng: Rng) -> Result<()> {
+    /// Makes random topology changes, one at a time, until the run is over. It awaits `after_change` in between.
+    pub async fn inject_changes(&self, initial_nodes: usize, mut rng: Rng, after_change: impl AsyncFn()) -> Result<()> {
         let mut bag = ShuffleBag::new(TOPOLOGY_CHANGES.map(|(change, _)| change));
         while !self.is_over() {
             sleep(random_millis(&mut rng, 100, 1_500)).await;
@@ -33,6 +33,7 @@ impl TestRun<'_> {
                 sleep(random_millis(&mut rng, 0, 1_500)).await;
             }
             self.change(change, index, 1 + rng.below(3) as u32).await?;
+            after_change().await;
         }
         Ok(())
     }

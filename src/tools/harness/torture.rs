@@ -6,7 +6,8 @@
 //! consumer's copy are checked.
 //!
 //! A node loses its disk only after all replicas have converged, so with W = 2 every write survives on some replica.
-//! Only one disk is lost at a time, so a majority of the replicas of each linearizable key keep theirs.
+//! Only one disk is lost at a time, so a majority of the replicas of each linearizable key keep theirs. The
+//! consumer gets a complete page between two topology changes, so its cursor must never expire.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -141,12 +142,13 @@ pub(crate) fn cluster_config(program: PathBuf, dir: &Path, seed: u64) -> Cluster
 
 async fn inject_and_recover(run: &TestRun<'_>, config: &TortureConfig, rng: &mut Rng) -> Result<()> {
     start_nodes_and_clients(run, config).await?;
+    let consumer = Consumer::new(&config.dir);
+    consumer.catch_up(run).await?;
     run.start_timer(config.duration);
-    let mut consumer = Consumer::new(&config.dir);
     tokio::try_join!(
         run.inject_faults(rng.split()),
         run.inject_faults(rng.split()),
-        run.inject_changes(config.nodes, rng.split()),
+        run.inject_changes(config.nodes, rng.split(), async || consumer.wait_for_complete_page(run).await),
         run.take_backups(&config.dir),
         consumer.follow(run, rng.split()),
         monitor(run),

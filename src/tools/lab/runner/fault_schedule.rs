@@ -159,7 +159,10 @@ impl CaseRun<'_, '_> {
         let test_run = &self.cluster.test_run;
         let start = now();
         let nodes = test_run.names().len();
-        tokio::try_join!(test_run.inject_faults(rng.split()), test_run.inject_changes(nodes, rng.split()))?;
+        tokio::try_join!(
+            test_run.inject_faults(rng.split()),
+            test_run.inject_changes(nodes, rng.split(), async || ())
+        )?;
         self.record_span(start, "random faults".to_owned());
         Ok(())
     }

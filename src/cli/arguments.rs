@@ -15,7 +15,14 @@ use super::man;
 const MAX_TYPOS: usize = 2;
 
 /// Commands that other stores have, and sloop's equivalents.
-const EQUIVALENTS: [(&str, &str); 2] = [("status", "cluster status"), ("watch", "changes --follow")];
+const EQUIVALENTS: &[(&str, &str)] = &[
+    ("list", "keys"),
+    ("ls", "keys"),
+    ("set", "put"),
+    ("status", "cluster status"),
+    ("version", "--version"),
+    ("watch", "changes --follow"),
+];
 
 /// Parses a command line that includes the program name. Returns an [`EarlyExit`] if it is invalid, or if it only asks
 /// for text such as the help.
@@ -217,6 +224,7 @@ mod tests {
             ("delete a", "did you mean `sloop del`?"),
             ("cluster --http a:1 stat", "did you mean `sloop cluster status`?"),
             ("status", "did you mean `sloop cluster status`?"),
+            ("set a 1", "did you mean `sloop put`?"),
             ("watch a", "did you mean `sloop changes --follow`?"),
             ("frobnicate", "`sloop --help` lists the commands"),
             ("--addr a:1 get a", "options follow the command"),

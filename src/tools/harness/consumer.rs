@@ -71,7 +71,9 @@ impl Consumer {
     pub(crate) async fn follow(&self, run: &TestRun<'_>, mut rng: Rng) -> Result<()> {
         while !run.is_over() {
             if self.must_catch_up.get() {
-                self.must_catch_up.set(!self.catch_up(run).await?);
+                let output = self.catch_up(run).await?;
+                // The command prints a note if a node has not responded.
+                self.must_catch_up.set(!output.status.success() || !output.stderr.is_empty());
                 continue;
             }
             let lifetime = Duration::from_millis(rng.below(MAX_LIFETIME_MS));
@@ -93,18 +95,21 @@ impl Consumer {
         }
     }
 
-    /// Applies all changes so far, and returns whether every node has responded.
-    pub(crate) async fn catch_up(&self, run: &TestRun<'_>) -> Result<bool> {
+    /// Applies all changes so far, and returns the exit status and the messages of the command.
+    pub(crate) async fn catch_up(&self, run: &TestRun<'_>) -> Result<Output> {
         let output = self.command(run, &[])?.spawn()?.wait_with_output().await?;
         check_exit(&output)?;
         self.apply_output()?;
-        Ok(output.status.success() && output.stderr.is_empty())
+        Ok(output)
     }
 
     /// Catches up with an idle cluster, and checks the copy. Returns the number of keys that it has compared. A value
     /// that has expired stays in the copy until it is collected, so keys with a TTL are left out.
     pub(crate) async fn check(self, run: &TestRun<'_>) -> Result<usize> {
-        self.catch_up(run).await?;
+        let output = self.catch_up(run).await?;
+        if !output.status.success() {
+            return Err(exit_error(&output));
+        }
         let copy = self.copy.take();
         let mut dump = Keys::default();
         dump.apply(&run.run_cli(0, &["dump", "--addr", &addresses(run)]).await?)?;
@@ -138,10 +143,11 @@ impl Consumer {
 
 /// Fails if the cursor has expired or was rejected. A consumer also exits if no node accepts connections.
 fn check_exit(output: &Output) -> Result<()> {
-    if matches!(output.status.code(), Some(1 | 2)) {
-        return Err(Error::Failed(format!("sloop changes: {}", String::from_utf8_lossy(&output.stderr).trim())));
-    }
-    Ok(())
+    if matches!(output.status.code(), Some(1 | 2)) { Err(exit_error(output)) } else { Ok(()) }
+}
+
+fn exit_error(output: &Output) -> Error {
+    Error::Failed(format!("sloop changes: {}", String::from_utf8_lossy(&output.stderr).trim()))
 }
 
 fn addresses(run: &TestRun<'_>) -> String {

@@ -73,11 +73,14 @@ impl ClusterVersion {
     /// logs.
     pub const FOURTH: ClusterVersion = ClusterVersion(4);
 
-    /// The version of the previous release, and the oldest at which this build runs.
+    /// Adds the sums and floors of exact counters, and the contexts that carry them.
+    pub const FIFTH: ClusterVersion = ClusterVersion(5);
+
+    /// The oldest version at which this build runs.
     pub const PREVIOUS: ClusterVersion = ClusterVersion::THIRD;
 
     /// The newest version that this build supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::FOURTH;
+    pub const LATEST: ClusterVersion = ClusterVersion::FIFTH;
 
     /// Whether this build reads the formats of the version.
     pub fn is_supported(self) -> bool {

@@ -264,6 +264,10 @@ impl Forward {
         match &self.last_error {
             Some(error @ ServerError::QuorumNotMet { .. }) => error.clone(),
             Some(error) if !self.has_write_in_flight() => error.clone(),
+            // The reply takes earlier coordinators into account that may have applied the write.
+            None if self.request.is_write() && self.in_flight == 0 => {
+                ServerError::NoMajority { needed: self.needed, got: 0 }
+            }
             _ => ServerError::QuorumNotMet { needed: self.needed, got: 0 },
         }
     }
@@ -406,6 +410,7 @@ fn may_succeed_elsewhere(error: &ServerError) -> bool {
             | ServerError::ShuttingDown
             | ServerError::Unreadable { .. }
             | ServerError::TooLate { .. }
+            | ServerError::NoMajority { .. }
             | ServerError::QuorumNotMet { .. }
     )
 }

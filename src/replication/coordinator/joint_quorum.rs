@@ -11,6 +11,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
 
+use super::local_write::WriteSpec;
 use crate::quorum::{Quorum, QuorumStatus, Quorums};
 use crate::ring::{Layout, View};
 
@@ -96,11 +97,7 @@ impl JointQuorum {
     /// Switches to the layouts of `view`, keeping the acknowledgements so far.
     pub(super) fn rebase(&mut self, view: &View, partition: Partition, requested: u8) {
         self.layouts.clear();
-        self.is_regional = view.write_layouts().any(|layout| {
-            layout.has_several_regions()
-                && Quorums::of(layout).is_local_write(requested)
-                && layout.replicas(partition).any(|replica| view.is_in_local_region(layout, replica))
-        });
+        self.is_regional = is_regional(view, partition, requested);
         for layout in view.write_layouts() {
             self.layouts.push(LayoutQuorum::new(view, layout, partition, requested));
         }
@@ -274,6 +271,33 @@ impl JointQuorum {
         self.drop_former_replicas();
         unsent
     }
+}
+
+/// Returns whether a write reaches its quorum in every layout if this node and the other holders that `will_store` it do.
+pub(super) fn can_form_quorum(view: &View, spec: &WriteSpec, will_store: impl Fn(NodeId) -> bool) -> bool {
+    let WriteSpec { partition, requested_quorum, strict, .. } = *spec;
+    let fallbacks = || {
+        let is_regional = is_regional(view, partition, requested_quorum);
+        let is_near = |node| !is_regional || view.region_of(node) == view.region_of(view.me);
+        let others = view.fallbacks(partition).into_iter();
+        others.filter(|&node| node != view.me && is_near(node) && will_store(node)).count()
+            + usize::from(!view.is_write_replica(view.me, partition))
+    };
+    view.write_layouts().all(|layout| {
+        let layout = LayoutQuorum::new(view, layout, partition, requested_quorum);
+        let needed = usize::from(layout.initial.needed());
+        let counts = |node: &&NodeId| !layout.outside.contains(node) && (**node == view.me || will_store(**node));
+        let replicas = layout.replicas.iter().filter(counts).take(needed).count();
+        replicas == needed || (!strict && replicas + fallbacks() >= needed)
+    })
+}
+
+fn is_regional(view: &View, partition: Partition, requested: u8) -> bool {
+    view.write_layouts().any(|layout| {
+        layout.has_several_regions()
+            && Quorums::of(layout).is_local_write(requested)
+            && layout.replicas(partition).any(|replica| view.is_in_local_region(layout, replica))
+    })
 }
 
 fn is_replica(layouts: &[LayoutQuorum], node: NodeId) -> bool {

@@ -8,8 +8,8 @@
 //!
 //! ```text
 //!   get            [Forward] ─▶ Read ─▶ [read repair]
-//!   write          [Forward] ─▶ [Read] ─▶ PendingWrite ─┬─▶ LocalWrite (N = 1)
-//!                                                       └─▶ Replication
+//!   write          [Forward] ─▶ [Read] ─▶ [Probe] ─▶ PendingWrite ─┬─▶ LocalWrite (N = 1)
+//!                                                                  └─▶ Replication
 //!   list           [Forward] ─▶ Listing ─▶ PendingPage
 //!   changes        PendingChanges
 //! ```
@@ -28,6 +28,7 @@ mod pending_page;
 mod list;
 mod changes;
 mod write;
+mod reach;
 mod local_write;
 mod replicate;
 mod late_writes;
@@ -45,6 +46,7 @@ use forward::Forward;
 use list::Listing;
 use local_write::LocalWrite;
 use pending_page::PendingPage;
+use reach::{Contacts, Probe};
 use read::{Read, ReadPurpose};
 use replicate::Replication;
 use sloop_wire::message::{Delete, ListChanges, Put, Refusal, Request, ServerError, WriteMode};
@@ -90,6 +92,7 @@ enum ActiveRequest {
     Changes(Box<PendingChanges>),
     /// The retry of a blind write that is waiting for [`MIN_RETRY_AGE`](sloop_wire::limits::MIN_RETRY_AGE).
     EarlyRetry(Box<PendingWrite>),
+    Probe(Box<Probe>),
     /// A write that is waiting for the store to load its key, or to have room for it.
     PendingWrite(Box<PendingWrite>),
     LocalWrite(Box<LocalWrite>),
@@ -102,6 +105,7 @@ impl ActiveRequest {
         match self {
             ActiveRequest::EarlyRetry(write) | ActiveRequest::PendingWrite(write) => write.bytes(),
             ActiveRequest::Read(read) => read.pending_write().map_or(0, PendingWrite::bytes),
+            ActiveRequest::Probe(probe) => probe.write.bytes(),
             _ => 0,
         }
     }
@@ -117,6 +121,7 @@ impl ActiveRequest {
             ActiveRequest::Read(read) => Some(read.fanout.partition),
             ActiveRequest::List(listing) => Some(listing.fanout.partition),
             ActiveRequest::EarlyRetry(write) | ActiveRequest::PendingWrite(write) => Some(write.spec.partition),
+            ActiveRequest::Probe(probe) => Some(probe.write.spec.partition),
             ActiveRequest::LocalWrite(write) => Some(write.spec.partition),
             ActiveRequest::Replicate(put) => Some(put.write.spec.partition),
         }
@@ -142,6 +147,7 @@ impl ActiveRequest {
             (ActiveRequest::Replicate(write), RequestRpc::Replicate { replica }) => {
                 write.on_response(cx, replica, from, response)
             }
+            (ActiveRequest::Probe(probe), RequestRpc::Probe) => probe.on_response(cx, from, &response),
             (ActiveRequest::Changes(page), RequestRpc::Changes) => page.on_response(cx, from, response),
             // The response belongs to an earlier phase or attempt.
             _ => Progress::Pending,
@@ -156,6 +162,7 @@ impl ActiveRequest {
             ActiveRequest::Changes(page) => page.on_timer(cx),
             ActiveRequest::Replicate(replication) => replication.on_timer(cx),
             ActiveRequest::EarlyRetry(write) => write.wait_for_age(cx),
+            ActiveRequest::Probe(probe) => probe.poll(cx),
             // The timer is left over from an earlier phase.
             _ => Progress::Pending,
         }
@@ -185,7 +192,8 @@ impl ActiveRequest {
             ActiveRequest::List(listing) => listing.error(),
             ActiveRequest::PendingPage(page) => page.error(),
             ActiveRequest::Changes(page) => page.error(),
-            ActiveRequest::EarlyRetry(write) | ActiveRequest::PendingWrite(write) => write.quorum_error(),
+            ActiveRequest::EarlyRetry(write) | ActiveRequest::PendingWrite(write) => write.quorum_error(0),
+            ActiveRequest::Probe(probe) => probe.error(cx.state),
             ActiveRequest::LocalWrite(_) => ServerError::QuorumNotMet { needed: 1, got: 0 },
             ActiveRequest::Replicate(replication) => return replication.on_deadline(cx),
         };
@@ -326,7 +334,8 @@ impl Coordinator {
                 Progress::Pending => self.insert(state, reply_to, ActiveRequest::EarlyRetry(Box::new(write))),
                 _ => self.prepare_write(state, store, reply_to, write),
             },
-            Err(error) => state.reply(reply_to.requester, Err(error)),
+            Err(error @ ServerError::NoMajority { .. }) => cx.fail_quorum(error),
+            Err(error) => cx.reply(Err(error)),
         }
     }
 }
@@ -368,8 +377,25 @@ impl Coordinator {
         if write.reads_first(state, store) {
             self.start_read(state, store, reply_to, Read::before_write(write));
         } else {
-            self.start_write(state, store, reply_to, write);
+            self.start_if_reachable(state, store, reply_to, write, Contacts::default());
         }
+    }
+
+    /// Starts a write once it is known that enough nodes for its quorum respond.
+    fn start_if_reachable(
+        &mut self,
+        state: &mut ShardState,
+        store: &mut impl LocalStore,
+        reply_to: ReplyTo,
+        write: PendingWrite,
+        contacts: Contacts,
+    ) {
+        if (write.needed == 1 && state.view.change.is_none()) || contacts.suffice(state, &write.spec) {
+            return self.start_write(state, store, reply_to, write);
+        }
+        let mut probe = Box::new(Probe::new(write, contacts));
+        let progress = probe.poll(&mut self.context(state, reply_to));
+        self.advance(state, reply_to, ActiveRequest::Probe(probe), progress);
     }
 
     /// Creates a write's version as soon as the newest versions of its key are in memory.
@@ -434,6 +460,7 @@ impl Coordinator {
     ) {
         let write = match write.apply(state, newest) {
             Ok(write) => write,
+            Err(error @ ServerError::NoMajority { .. }) => return self.context(state, reply_to).fail_quorum(error),
             Err(error) => return state.reply(reply_to.requester, Err(error)),
         };
         if write.has_only_local_replica(state) && !state.is_durable(write.lsn) {
@@ -494,10 +521,14 @@ impl Coordinator {
                 self.coordinate(state, store, reply_to, request, forward.partition);
             }
             (Progress::NextPhase, ActiveRequest::Read(read)) => match read.purpose {
-                ReadPurpose::Write(write) => self.start_write(state, store, reply_to, *write),
+                ReadPurpose::Write(write) => {
+                    let contacts = Contacts::after_read(&read.responses, &read.fanout);
+                    self.start_if_reachable(state, store, reply_to, *write, contacts);
+                }
                 _ if self.read_repairs.len() >= MAX_PENDING_READ_REPAIRS => read.repair(state),
                 _ => _ = self.read_repairs.insert(reply_to.requester, read),
             },
+            (Progress::NextPhase, ActiveRequest::Probe(probe)) => self.start_write(state, store, reply_to, probe.write),
             (Progress::NextPhase, ActiveRequest::List(listing)) => {
                 let mut page = Box::new(listing.into_page(state));
                 let progress = page.start(&mut self.context(state, reply_to));

@@ -404,7 +404,7 @@ impl Read {
                 None => self.complete(cx),
                 Some(error) => self.on_not_fresh(cx, error),
             },
-            QuorumStatus::Impossible if self.pending_write().is_some() && self.has_outstanding(cx.state) => {
+            QuorumStatus::Impossible if self.has_outstanding(cx.state) && self.may_yet_write(cx.state) => {
                 Progress::Pending
             }
             QuorumStatus::Impossible if self.may_reply_without_quorum(cx.state) => self.complete_degraded(cx),
@@ -531,10 +531,11 @@ impl Read {
 
     /// Explains why too few replicas have responded.
     fn unmet_error(&self) -> ServerError {
-        match &self.remote_error {
-            Some(error) if self.pending_write().is_none() => error.clone(),
-            _ => self.fanout.quorum.unmet_error(),
+        if self.pending_write().is_some() {
+            let got = u8::try_from(self.responses.len()).unwrap_or(u8::MAX);
+            return ServerError::NoMajority { needed: self.fanout.quorum.needed(), got };
         }
+        self.remote_error.clone().unwrap_or_else(|| self.fanout.quorum.unmet_error())
     }
 
     /// Returns whether the read involves only this node, regardless of the layout.
@@ -552,6 +553,13 @@ impl Read {
     /// Returns whether the read precedes a write that goes ahead with the responses so far.
     fn may_write_without_quorum(&self, state: &ShardState) -> bool {
         self.pending_write().is_some_and(|write| write.may_proceed_with(state, self.responses.len()))
+    }
+
+    /// Returns whether the read precedes a write that goes ahead if all remaining replicas respond.
+    fn may_yet_write(&self, state: &ShardState) -> bool {
+        let remaining =
+            self.fanout.in_flight.len() + self.fanout.candidates.len() + usize::from(self.is_loading(state));
+        self.pending_write().is_some_and(|write| write.may_proceed_with(state, self.responses.len() + remaining))
     }
 
     /// Returns whether waiting any longer would cost a write the time that it needs for its fallbacks.
@@ -585,8 +593,12 @@ impl Read {
 
     /// Returns whether an RPC or the local read is still in flight.
     fn has_outstanding(&self, state: &ShardState) -> bool {
+        !self.fanout.in_flight.is_empty() || self.is_loading(state)
+    }
+
+    fn is_loading(&self, state: &ShardState) -> bool {
         let has_local_result = self.responses.contains(state.view.me) || self.local_error.is_some();
-        !self.fanout.in_flight.is_empty() || (!has_local_result && state.is_readable_replica(self.fanout.partition))
+        !has_local_result && state.is_readable_replica(self.fanout.partition)
     }
 
     /// Returns whether R + W ≤ N, so that the read can miss acknowledged writes.

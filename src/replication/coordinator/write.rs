@@ -2,7 +2,8 @@
 //! `replicate.rs` has the second phase.
 //!
 //! A blind write first reads W replicas, so that it replaces every earlier write whose quorum overlaps its own. If too
-//! few respond, a put goes ahead as a *degraded* write, which may leave siblings.
+//! few respond, a put goes ahead as a *degraded* write, which may leave siblings, provided that it can
+//! [reach](super::reach) its quorum.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use sloop_wire::message::{
     WriteResult,
 };
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Dot, DotList, Key, NodeId, OperationId, Value, WallTime};
+use sloop_wire::types::{Dot, DotList, Key, OperationId, Value, WallTime};
 
 use super::context::{Progress, RequestContext};
 use super::local_write::{LocalWrite, WriteSpec};
@@ -28,7 +29,6 @@ use crate::io::store::LocalStore;
 use crate::quorum::{FORWARDED_LOCAL_QUORUM, Quorum, Quorums};
 use crate::state::ShardState;
 use crate::state::key_queues::KeyVersions;
-use crate::state::verdict::Verdict;
 
 /// A put, delete or patch whose version has not been created yet.
 #[derive(Debug)]
@@ -97,8 +97,7 @@ impl PendingWrite {
         };
         // A coordinator that is not a replica acts as a fallback, and has to store a hint.
         if !write.is_on_replica(state) && (write.requires_replica() || !state.hints.has_capacity()) {
-            state.stats.quorum_failures += 1;
-            return Err(write.quorum_error());
+            return Err(write.quorum_error(0));
         }
         Ok(write)
     }
@@ -150,20 +149,8 @@ impl PendingWrite {
     /// Returns whether the write goes ahead although its read has only this many responses. A delete must not seem to
     /// succeed while reads still find the key.
     pub(super) fn may_proceed_with(&self, state: &ShardState, responses: usize) -> bool {
-        let r = self.delete_quorum(state.quorums);
         (!self.spec.strict || responses >= self.needed.into())
-            && (!self.is_blind_delete() || responses >= r.into())
-            && !(self.adds() && self.is_cut_off(state, responses))
-    }
-
-    /// Returns whether the write needs another node, but has heard from no replica and can reach no fallback. An add
-    /// that is stored anyway would count twice once its client has resent it elsewhere.
-    fn is_cut_off(&self, state: &ShardState, responses: usize) -> bool {
-        let partition = self.spec.partition;
-        let is_reachable = |node: &NodeId| state.verdict(partition, *node) < Verdict::Unreachable;
-        self.needed > 1
-            && responses <= state.is_readable_replica(partition).into()
-            && !state.view.fallbacks(partition).iter().any(is_reachable)
+            && (!self.is_blind_delete() || responses >= self.delete_quorum(state.quorums).into())
     }
 
     /// Takes the result of the read, in which `undecodable` replicas have counted as empty.
@@ -205,8 +192,7 @@ impl PendingWrite {
         }
         // The layout may have changed, or the WAL may have failed, since the write was admitted.
         if self.requires_replica() && !self.is_on_replica(state) {
-            state.stats.quorum_failures += 1;
-            return Err(self.quorum_error());
+            return Err(self.quorum_error(0));
         }
         if state.wal_failed {
             return Err(ServerError::WalFailed { core: state.core });
@@ -357,9 +343,10 @@ impl PendingWrite {
         }
     }
 
-    /// Returns the error for a write that times out or loses its quorum before its version is created.
-    pub(super) fn quorum_error(&self) -> ServerError {
-        ServerError::QuorumNotMet { needed: self.needed, got: 0 }
+    /// Returns the error for a write that times out or loses its quorum before its version is created, after `got` nodes
+    /// have responded.
+    pub(super) fn quorum_error(&self, got: usize) -> ServerError {
+        ServerError::NoMajority { needed: self.needed, got: u8::try_from(got).unwrap_or(u8::MAX).min(self.needed - 1) }
     }
 
     /// Returns the size of the key, value and context in bytes.

@@ -91,6 +91,8 @@ pub(crate) enum RequestRpc {
     List {
         attempt: u32,
     },
+    /// A ping before a write, to find out whether it can reach its quorum.
+    Probe,
     /// A write for `replica`, sent to that node or to a fallback.
     Replicate {
         replica: NodeId,

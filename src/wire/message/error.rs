@@ -63,7 +63,7 @@ pub enum ServerError {
     /// An earlier attempt has applied the edit, but its sum or the value that it replaced is no longer stored.
     #[error("an earlier attempt has applied this edit, but its result is no longer known: read the key")]
     ResultLost,
-    /// No majority responded before a write of a linearizable key was proposed. Nothing was written.
+    /// Too few nodes responded for a write to be stored or proposed. Nothing was written.
     #[error("nothing was written, because too few replicas responded for a quorum: {got} of {needed}")]
     NoMajority { needed: u8, got: u8 },
     /// The request would start a TTL, or end one of a linearizable key, but the time is uncertain. Nothing was written.

@@ -498,7 +498,8 @@ fn requests_time_out_with_quorum_counts() {
     let (create, read) = (harness.request(put("b", "1")), harness.request(Request::Siblings(key("c"))));
 
     harness.advance(DEFAULT_TIMEOUT);
-    for id in [append, create, read] {
+    assert_eq!(harness.outcome(create), Err(ServerError::NoMajority { needed: 1, got: 0 }));
+    for id in [append, read] {
         assert_eq!(harness.outcome(id), Err(ServerError::QuorumNotMet { needed: 1, got: 0 }));
     }
 

@@ -62,7 +62,7 @@ impl PendingRpc {
         self.partition == partition
             && !matches!(
                 self.purpose,
-                RpcPurpose::Coordinator(_, RequestRpc::Forward { .. } | RequestRpc::Changes)
+                RpcPurpose::Coordinator(_, RequestRpc::Forward { .. } | RequestRpc::Probe | RequestRpc::Changes)
                     | RpcPurpose::Propose(..)
                     | RpcPurpose::QuorumRead(_)
                     | RpcPurpose::Ping(_)

@@ -104,7 +104,7 @@ fn write_needs_a_quorum_of_holders() {
          > put k 1 at spare4 -> 0 replicas 2 fallbacks
          > kill spare2
          > wait 3s
-         > put k 2 at spare4 -> quorum not met
+         > put k 2 at spare4 -> nothing was written
          > put k 3 q=1 at spare4 -> written
          > stored k at spare4 -> nothing"
     ));

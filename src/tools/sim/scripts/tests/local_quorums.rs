@@ -92,7 +92,7 @@ fn other_regions_never_complete_the_quorum() {
         expect(&mut script, &format!("get k q=local at {node}"), "quorum not met");
     }
     perform(&mut script, &format!("kill {} / wait 5s", spares[0]));
-    expect(&mut script, &format!("put k 2 q=local at {}", a[0]), "quorum not met");
+    expect(&mut script, &format!("put k 2 q=local at {}", a[0]), "nothing was written");
 }
 
 #[test]

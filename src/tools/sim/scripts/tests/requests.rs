@@ -91,7 +91,7 @@ fn requests_do_not_wait_for_down_nodes() {
          > wait 3s
          > get k ms=10 at replica1 -> 1 of 2 required
          > get k q=1 ms=10 at replica1 -> found 1
-         > put k 2 ms=10 at replica1 -> 0 of 2 required",
+         > put k 2 ms=10 at replica1 -> nothing was written",
     );
 }
 
@@ -100,13 +100,13 @@ fn missed_quorum_is_reported_by_the_deadline() {
     check(
         "cluster nodes=3
          > kill replica2 replica3
-         > put k 1 at replica1 -> 0 of 2 required
+         > put k 1 at replica1 -> nothing was written
          > get k at replica1 -> 1 of 2 required
-         > get k q=1 at replica1 -> found 1
+         > get k q=1 at replica1 -> found nothing
          > start replica2 replica3
          > wait until quiescent
          > pause replica2 replica3
-         > put k 2 ms=300 at replica1 -> 1 of 2 required
+         > put k 2 ms=300 at replica1 -> nothing was written
          > get k ms=300 at replica1 -> 1 of 2 required",
     );
 }
@@ -120,7 +120,7 @@ fn twelve_replicas_serve_all_quorum_sizes() {
          > put k 2 q=9 at replica3 -> W 9
          > get k q=9 at replica4 -> found 2
          > get k q=12 at replica5 -> 1 of 12 required
-         > put k 3 q=12 at replica5 -> 0 of 12 required",
+         > put k 3 q=12 at replica5 -> 11 of 12",
     );
 }
 
@@ -129,7 +129,7 @@ fn strict_write_counts_only_replicas() {
     check(
         "cluster nodes=5
          > kill replica2 replica3
-         > put k 1 strict at replica1 -> 1 of 2 required
+         > put k 1 strict at replica1 -> nothing was written
          > put k 2 at replica1 -> 1 replicas 1 fallbacks",
     );
 }
@@ -143,7 +143,7 @@ fn writes_to_fallbacks_alone_are_not_lost() {
          > put k 1 at spare1 -> 2 fallbacks
          > put k 2 at spare2 -> 2 fallbacks
          > get k at spare1 -> 0 of 2 required
-         > put k 3 strict at spare1 -> 0 of 2 required
+         > put k 3 strict at spare1 -> nothing was written
          > start replica1 replica2 replica3
          > wait until quiescent
          > get k at spare2 -> found 0|2",
@@ -192,7 +192,7 @@ fn full_node_forwards_writes_and_rejects_hints() {
          > fill the disk of spare1
          > put k 2 at spare1
          > wait 3s
-         > put k 3 at spare2 -> 1 of 2 required
+         > put k 3 at spare2 -> nothing was written
          > fill the disk of spare2
          > put k 4 at spare2
          > wait 3s
@@ -225,7 +225,7 @@ fn blind_delete_needs_replicas() {
          > put k 1 at replica1 -> written
          > kill replica1 replica2 replica3
          > wait 3s
-         > delete k at spare1 -> quorum not met
+         > delete k at spare1 -> nothing was written
          > start replica1 replica2 replica3
          > wait 10s
          > get k at replica1 -> found 1

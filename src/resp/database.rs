@@ -36,7 +36,8 @@ impl Database {
         (0..PREFIXES.len()).map(|index| Database { index })
     }
 
-    pub(crate) fn number(self) -> u8 {
+    /// Returns the argument of SELECT for this database.
+    pub fn number(self) -> u8 {
         self.index as u8
     }
 

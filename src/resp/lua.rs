@@ -166,7 +166,7 @@ impl Sandbox {
             runner.call::<(bool, Value)>((lua.create_string(script.source)?, keys, args, execute, seed))
         })?;
         if !has_succeeded {
-            return Err(thrown(result));
+            return Err(thrown(lua.coerce_string(result.clone())?.map_or(result, Value::String)));
         }
         let mut out = BytesMut::new();
         self.put_value(&mut out, protocol, &result, 0)?;

@@ -39,7 +39,7 @@ end
 
 local function as_string(value)
   if type(value) == "string" then return value end
-  return math_type(value) and string.format("%.14g", value) or expected("string", value)
+  return math_type(value) and value .. "" or expected("string", value)
 end
 
 local function as_table(value)

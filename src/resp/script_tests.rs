@@ -88,3 +88,8 @@ fn time_follows_the_clock() {
         assert_eq!(eval(runner, client, "EVAL", source, NOW.offset_by(offset_ms)), format!("+{expected}"));
     }
 }
+
+#[test]
+fn number_is_the_message_of_an_error() {
+    assert_eq!(eval(&mut runner(), &mut Client::new(1), "EVAL", "error(120 / 60)", NOW), "-ERR 2");
+}

@@ -37,10 +37,10 @@ const TLS_INIT_ADVICE: &str = "`sloop tls init` creates all files";
 const WATCHED_SETTINGS: [&str; 7] =
     ["token_file", "acl_file", "cluster_secret_file", "accepted_secret_file", "tls_cert", "tls_key", "tls_ca"];
 
-/// Minimum length of the cluster secret of a node that other machines can reach.
+/// Minimum length of the access token and the cluster secret of a node that other machines can reach.
 pub(super) const MIN_SECRET_CHARS: usize = 16;
 
-/// Minimum number of distinct characters in that cluster secret. This rules out padding, but not every guessable
+/// Minimum number of distinct characters in those secrets. This rules out padding, but not every guessable
 /// secret.
 const MIN_SECRET_DISTINCT_CHARS: usize = 5;
 
@@ -214,9 +214,8 @@ impl Config {
         )))
     }
 
-    /// Checks that no client's access token doubles as a more privileged secret. Also checks that the cluster secret of
-    /// an exposed node is hard to guess, because one recorded handshake or gossip packet lets an attacker test guesses
-    /// offline.
+    /// Checks that no client's access token doubles as a more privileged secret. Also checks that the secrets of an
+    /// exposed node are hard to guess. One recorded handshake or gossip packet lets an attacker test guesses offline.
     fn check_secrets(&self, is_exposed: bool) -> Result<(), String> {
         for (setting, secret) in self.secrets() {
             let Some(secret) = secret else { continue };
@@ -227,6 +226,12 @@ impl Config {
                     "{setting} is the same as the token \"{}\" in acl_file, whose holder would have full access: use \
                      different secrets",
                     grant.name
+                ));
+            }
+            if setting == "token" && is_exposed && !self.insecure && is_guessable(text) {
+                return Err(format!(
+                    "token is too short or too simple for a node that other machines can reach: use at least \
+                     {MIN_SECRET_CHARS} random characters. {GENERATE_HINT}"
                 ));
             }
             // A local or insecure node may have used the access token as its cluster secret, and must keep accepting it

@@ -236,9 +236,23 @@ fn exposed_node_needs_token_or_insecure() {
     assert!(error.contains("--insecure") && error.contains("token_file"), "{error}");
     assert!(from_file("http = '0.0.0.0:7601'\ninsecure = true").is_ok());
     let exposed = "listen = '[::]:7600'\nadvertise = '10.0.0.5:7600'";
-    let error = error_message(&format!("{exposed}\ntoken = 'secret'"));
+    let error = error_message(&format!("{exposed}\ntoken = 'token-0123456789'"));
     assert!(error.contains("--insecure") && error.contains("cluster_secret_file"), "{error}");
-    assert!(from_file(&format!("{exposed}\ntoken = 'secret'\ncluster_secret = '0123456789abcdef'")).is_ok());
+    assert!(from_file(&format!("{exposed}\ntoken = 'token-0123456789'\ncluster_secret = '0123456789abcdef'")).is_ok());
+}
+
+#[test]
+fn exposed_node_rejects_weak_token() {
+    let exposed = from_file("http = '0.0.0.0:7601'\ntoken = 'token-0123456789'").unwrap();
+    for weak in ["a", "0123456789abcde", "aaaaaaaaaaaaaaaaaaaa"] {
+        for port in ["http", "redis"] {
+            let file = format!("{port} = '0.0.0.0:7609'\ntoken = '{weak}'");
+            assert!(error_message(&file).starts_with("token is too short"), "{file}");
+            assert!(from_file(&format!("{file}\ninsecure = true")).is_ok());
+        }
+        let local = from_file(&format!("token = '{weak}'")).unwrap();
+        assert!(local.check_authentication(&exposed).is_err(), "a reload keeps the addresses");
+    }
 }
 
 #[test]
@@ -248,7 +262,10 @@ fn rejects_weak_or_reused_cluster_secret() {
         assert!(error_message(&format!("{public}\ncluster_secret = '{weak}'")).contains("guessed offline"), "{weak}");
         assert!(from_file(&format!("cluster_secret = '{weak}'")).is_ok(), "only this machine reaches the node");
     }
-    assert!(error_message("http = '10.0.0.5:7601'\ntoken = 't'\ncluster_secret = 'a'").contains("guessed offline"));
+    assert!(
+        error_message("http = '10.0.0.5:7601'\ntoken = 'token-0123456789'\ncluster_secret = 'a'")
+            .contains("guessed offline")
+    );
     let second = format!("{public}\ncluster_secret = '0123456789abcdef'\naccepted_secret");
     assert!(error_message(&format!("{second} = 'a'")).starts_with("accepted_secret is too short"));
     assert!(
@@ -289,7 +306,7 @@ fn redis_port_is_optional_and_protected() {
     assert_eq!(from_file("redis = 'localhost:6379'").unwrap().redis, Some(([127, 0, 0, 1], 6379).into()));
     let error = error_message("redis = '0.0.0.0:7602'");
     assert!(error.contains("reach redis = \"0.0.0.0:7602\", and there is no authentication token"), "{error}");
-    assert!(from_file("redis = '0.0.0.0:7602'\ntoken = 'a'").is_ok());
+    assert!(from_file("redis = '0.0.0.0:7602'\ntoken = 'token-0123456789'").is_ok());
     assert!(from_file("redis = '0.0.0.0:7602'\ninsecure = true").is_ok());
     assert!(error_message("redis = '127.0.0.1:7601'").starts_with("redis: 127.0.0.1:7601 is also the address of HTTP"));
 }
@@ -465,11 +482,11 @@ fn weak_settings_cause_warnings() {
         assert_eq!(warnings(flags), "", "{flags}");
     }
     for (flags, expected) in [
-        ("--http 0.0.0.0:1 --token a", "token is easy to guess"),
-        ("--redis 0.0.0.0:1 --token aaaaaaaaaaaaaaaaaaaa", "token is easy to guess"),
-        ("--http 0.0.0.0:1 --token a", "in the command line"),
-        ("--http 0.0.0.0:1 --token a", "not encrypted"),
-        ("--http 0.0.0.0:1 --token a --experiments", "load tests"),
+        ("--http 0.0.0.0:1 --insecure --token a", "token is easy to guess"),
+        ("--redis 0.0.0.0:1 --insecure --token aaaaaaaaaaaaaaaaaaaa", "token is easy to guess"),
+        ("--http 0.0.0.0:1 --insecure --token a", "in the command line"),
+        ("--http 0.0.0.0:1 --insecure --token a", "not encrypted"),
+        ("--http 0.0.0.0:1 --insecure --token a --experiments", "load tests"),
         ("--http 0.0.0.0:1 --insecure", "anyone may read"),
         ("--listen 10.0.0.1:1 --insecure --token a", "pose as nodes"),
         ("--listen 10.0.0.1:1 --insecure --cluster-secret a", "cluster_secret is easy to guess"),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sloop_checker::{Event, Timestamp, jsonl};
 use sloop_loadgen::recorder::{Recorder, UNIQUE_BYTES};
-use sloop_loadgen::workload::{OpGenerator, PREFIX_BYTES};
+use sloop_loadgen::workload::{OpGenerator, PREFIX_BYTES, tagged_prefix};
 
 use crate::command::CliError;
 
@@ -41,7 +41,7 @@ impl HistoryWriter {
         let file = File::create_new(path).map_err(failed)?;
         let (sender, events) = sync_channel(MAX_QUEUED_EVENTS);
         let writer = Builder::new().name("history".to_owned()).spawn(move || write(file, &events)).map_err(failed)?;
-        let prefix = prefix(getrandom::u64().map_err(|error| CliError::failure(error.to_string()))?);
+        let prefix = tagged_prefix(getrandom::u64().map_err(|error| CliError::failure(error.to_string()))?);
         Ok(HistoryWriter {
             path: path.to_owned(),
             recorder: Recorder::new(sender, sloop_loadgen::now(), quorum, ttl),
@@ -84,9 +84,4 @@ fn write(file: File, events: &Receiver<(Timestamp, Event)>) -> io::Result<()> {
         writeln!(out, "{}", jsonl::encode_event(time, &event))?;
     }
     out.flush()
-}
-
-/// Derives four capital letters from random bits. Runs without a history use a lowercase prefix, so keys never collide.
-fn prefix(bits: u64) -> [u8; PREFIX_BYTES] {
-    std::array::from_fn(|i| b'A' + (bits / 26u64.pow(i as u32) % 26) as u8)
 }

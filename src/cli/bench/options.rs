@@ -25,8 +25,8 @@ const MAX_DURATION: Duration = Duration::from_secs(86_400);
 /// The default warm-up. There is none by default if `--operations` limits the run.
 const DEFAULT_WARMUP: Duration = Duration::from_secs(1);
 
-/// Measure the throughput and latency of a running cluster. The benchmark writes its own keys ("user" followed by
-/// twelve digits) and does not delete them.
+/// Measure the throughput and latency of a running cluster. The benchmark uses only keys that start with ".sloop" or
+/// "=.sloop", and does not delete them.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "bench", help_triggers("-h", "--help"))]
 pub(crate) struct Bench {

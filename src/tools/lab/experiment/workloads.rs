@@ -7,16 +7,18 @@ use std::time::Duration;
 use sloop_client::{Key, Value};
 use sloop_harness::clients::RequestOptions;
 use sloop_harness::{Carts, ClientWorkload, KeySpace, ReadAfterWrite, Script, Step, Ycsb};
+use sloop_loadgen::workload::TOOL_PREFIX;
 use sloop_wire::duration::parse_duration;
 use sloop_wire::quorum::LOCAL_QUORUM;
 
 use super::case::{Case, ClientCase};
 use super::format::{ClientSpec, ScriptStep};
 
-/// Parses the steps of a script. Fails if a key or value is too long.
+/// Parses the steps of a script, and gives their keys the prefix of all tools. Fails if a key or value is too long.
 pub(super) fn parse_script(script: &[ScriptStep]) -> Result<Vec<Step>, String> {
     let step = |ScriptStep { op, key, value }: &ScriptStep| {
-        let key = Key::new(key.as_bytes()).map_err(|error| format!("key {key:?}: {error}"))?;
+        let (kind, name) = key.split_at(key.starts_with('=').into());
+        let key = Key::new(format!("{kind}{TOOL_PREFIX}:{name}")).map_err(|error| format!("key {key:?}: {error}"))?;
         let value = Value::new(value.0.clone()).map_err(|error| format!("the value of {key}: {error}"))?;
         Ok(Step { verb: *op, key, value })
     };

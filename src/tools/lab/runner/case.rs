@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use sloop_harness::clients::{Credentials, HistoryRecorder, Phase, Preload};
 use sloop_harness::{BoxFuture, Error, KeySpace, Result, try_join_all};
 use sloop_loadgen::now;
+use sloop_loadgen::workload::TOOL_PREFIX;
 use tokio::time::sleep;
 
 use super::cluster::ExperimentCluster;
@@ -88,7 +89,11 @@ impl CaseRun<'_, '_> {
     /// Returns the prefix of all keys of this run.
     pub(super) fn prefix(&self) -> String {
         let run = self.index + 1;
-        if self.experiment.run.one_partition { format!("{{lab-{run}}}-") } else { format!("lab-{run}-") }
+        if self.experiment.run.one_partition {
+            format!("{TOOL_PREFIX}:{{lab-{run}}}-")
+        } else {
+            format!("{TOOL_PREFIX}:lab-{run}-")
+        }
     }
 
     /// Preloads the keys of all workloads that use the client library.

@@ -25,7 +25,7 @@ pub struct OpGenerator {
 }
 
 /// The default prefix of all keys.
-const PREFIX: [u8; PREFIX_BYTES] = *b"user";
+const PREFIX: [u8; PREFIX_BYTES] = *b".sloop:b:";
 
 /// Size of the range of unique values that is reserved for each thread.
 const VALUES_PER_THREAD: u64 = 1 << 40;
@@ -66,8 +66,12 @@ impl Workload {
 impl OpGenerator {
     fn new(sequence: Sequence, workload: &Workload, seed: u64, thread: u64) -> OpGenerator {
         let value_bytes = workload.value_bytes;
-        let prefix = match workload.name.as_bytes().try_into() {
-            Ok(name) if workload.is_linearizable() => name,
+        let prefix = match workload.name.as_bytes() {
+            [_, initial, ..] if workload.is_linearizable() => {
+                let mut prefix = *b"=.sloop:?";
+                prefix[PREFIX_BYTES - 1] = *initial;
+                prefix
+            }
             _ => PREFIX,
         };
         // Derives a separate stream for each thread.
@@ -89,11 +93,9 @@ impl OpGenerator {
         OpGenerator { prefix, unique: Some(first), ..self }
     }
 
-    /// Formats a key number as the prefix followed by twelve digits.
+    /// Formats a key number as the prefix followed by seven digits.
     pub fn key(&self, number: u64) -> [u8; KEY_BYTES] {
-        let mut key = key_bytes(number);
-        key[..PREFIX_BYTES].copy_from_slice(&self.prefix);
-        key
+        key_bytes(self.prefix, number)
     }
 
     /// Returns the number of the only key that a client may use, if the workload is [`Workload::linearizable`].

@@ -15,7 +15,9 @@ mod tests;
 pub use self::distribution::{Distribution, KeyGenerator, Zipfian};
 pub use self::generator::{Completion, OpGenerator};
 pub(crate) use self::operation::write_digits;
-pub use self::operation::{KEY_BYTES, MAX_KEYS, Mix, OpKind, Operation, PREFIX_BYTES, Proportion, key_bytes};
+pub use self::operation::{
+    KEY_BYTES, MAX_KEYS, Mix, OpKind, Operation, PREFIX_BYTES, Proportion, TOOL_PREFIX, tagged_prefix,
+};
 pub use self::properties::Properties;
 pub use self::rng::Rng;
 

@@ -6,9 +6,12 @@ use super::rng::Rng;
 pub const KEY_BYTES: usize = 16;
 
 /// Size of the prefix that all keys have in common.
-pub const PREFIX_BYTES: usize = 4;
+pub const PREFIX_BYTES: usize = 9;
 
-/// Maximum number of keys in a workload. This leaves half of the twelve-digit key numbers for inserts.
+/// The start of every key that a tool writes, after any `=`. It keeps them apart from the keys of applications.
+pub const TOOL_PREFIX: &str = ".sloop";
+
+/// Maximum number of keys in a workload. This leaves most key numbers for inserts.
 pub const MAX_KEYS: u64 = 500_000_000_000;
 
 /// The kind of an operation.
@@ -95,17 +98,32 @@ impl Mix {
     }
 }
 
-/// Formats a key number as `user` followed by twelve digits.
-pub fn key_bytes(key: u64) -> [u8; KEY_BYTES] {
-    let mut bytes = *b"user000000000000";
-    write_digits::<10>(&mut bytes[PREFIX_BYTES..], key);
+/// Returns a key prefix that consists of [`TOOL_PREFIX`] and three digits of `tag`.
+pub fn tagged_prefix(tag: u64) -> [u8; PREFIX_BYTES] {
+    let mut prefix = [0; PREFIX_BYTES];
+    let (start, digits) = prefix.split_at_mut(TOOL_PREFIX.len());
+    start.copy_from_slice(TOOL_PREFIX.as_bytes());
+    write_digits::<64>(digits, tag);
+    prefix
+}
+
+/// Formats a key number as the prefix followed by seven digits in base 64, which sort like the numbers.
+pub(crate) fn key_bytes(prefix: [u8; PREFIX_BYTES], key: u64) -> [u8; KEY_BYTES] {
+    let mut bytes = [0; KEY_BYTES];
+    bytes[..PREFIX_BYTES].copy_from_slice(&prefix);
+    write_digits::<64>(&mut bytes[PREFIX_BYTES..], key);
     bytes
 }
 
 /// Fills `digits` with a number, padded with zeros.
 pub(crate) fn write_digits<const BASE: u64>(digits: &mut [u8], mut number: u64) {
+    let alphabet: &[u8] = if BASE <= 16 {
+        b"0123456789abcdef"
+    } else {
+        b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ_abcdefghijklmnopqrstuvwxyz~"
+    };
     for digit in digits.iter_mut().rev() {
-        *digit = b"0123456789abcdef"[(number % BASE) as usize];
+        *digit = alphabet[(number % BASE) as usize];
         number /= BASE;
     }
 }

@@ -195,8 +195,13 @@ fn preload_writes_every_key_and_retries_failures() {
 
 #[test]
 fn keys_and_values_have_configured_sizes() {
-    assert_eq!(&key_bytes(0), b"user000000000000");
-    assert_eq!(&key_bytes(123_456_789_012), b"user123456789012");
+    let key = |name, number| {
+        let workload = Workload::linearizable(name, 1, 1).or(Workload::named(name, 1, 1)).unwrap();
+        workload.generators(0, 1)[0].key(number)
+    };
+    assert_eq!(&key("put", 0), b".sloop:b:0000000");
+    assert_eq!(&key("=cas", 64 + 63), b"=.sloop:c000001~");
+    assert_eq!(&operation::key_bytes(tagged_prefix(10), 2 * MAX_KEYS), b".sloop00AEZKeH00");
     let mut generator = workload("put", 10).generators(1, 1).remove(0);
     let values: BTreeSet<Vec<u8>> = (0..1_000).map(|_| generator.value().to_vec()).collect();
     assert!(values.len() > 990 && values.iter().all(|value| value.len() == 100));

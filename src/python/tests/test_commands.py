@@ -157,6 +157,24 @@ def test_update_puts_deletes_or_keeps(client, other, key):
     assert client.get(key).values() == [b"concurrent"]
 
 
+def test_update_does_not_replace_values_that_it_has_not_looked_at(client, key):
+    for value in "a", "a":
+        client.put(key, value, context=WriteMode.SIBLING)
+    assert client.update(key, lambda entry: entry.value + b"!"), "equal siblings hide nothing"
+    client.put(key, "b", context=WriteMode.SIBLING)
+    for change in (
+        lambda entry: entry.value + b"!",
+        lambda entry: entry.value if entry and repr(entry) and not entry.expires_at and not entry.fields else "",
+        lambda entry: Change.DELETE if entry.value else Change.KEEP,
+    ):
+        with pytest.raises(sloop.SiblingsError, match="has 2 values") as raised:
+            client.update(key, change)
+        assert raised.value.nothing_written
+    assert client.update(key, lambda entry: entry.value and Change.KEEP) is None
+    client.update(key, lambda entry: b"".join(sorted(entry.values())) if entry.value else b"")
+    assert client.get(key).values() == [b"a!b"]
+
+
 def test_linearizable_update_restarts_after_a_conflict(client, other, key):
     def double(entry):
         if not entry:

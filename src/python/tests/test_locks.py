@@ -4,6 +4,7 @@ import os
 import socket
 import subprocess
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -126,3 +127,20 @@ def test_waiter_outlasts_an_outage(client, key, monkeypatch):
     monkeypatch.setattr("sloop._core.Core.execute", lose_response)
     with client.lock(key, LONG_TTL, blocking_timeout=LIMIT):
         assert client.get(key).value.decode().startswith(f"host={socket.gethostname()} pid={os.getpid()} ")
+
+
+def test_suspend_counts_against_the_lease(client, other, key, monkeypatch):
+    def suspend(seconds):
+        monkeypatch.setattr(time, "clock_gettime", lambda clock: read(clock) + seconds * (clock == time.CLOCK_BOOTTIME))
+
+    read = time.clock_gettime
+    lock = client.lock(key, LONG_TTL)
+    assert lock.acquire()
+    suspend(LONG_TTL / 2)
+    wait_until(lambda: other.get(key).revision > lock.token)
+    assert lock.owned()
+    suspend(2 * LONG_TTL)
+    assert not lock.owned()
+    wait_until(lock.lost.is_set)
+    with pytest.raises(sloop.LockLost):
+        lock.release()

@@ -46,6 +46,7 @@ from .errors import (
     PreconditionFailed,
     ProtocolError,
     ServerError,
+    SiblingsError,
     TLSError,
     Unavailable,
 )
@@ -87,6 +88,7 @@ __all__ = [
     "RingNode",
     "ServerError",
     "Sibling",
+    "SiblingsError",
     "TLSError",
     "Unavailable",
     "VersionInfo",

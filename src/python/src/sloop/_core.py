@@ -20,9 +20,9 @@ from ._pool import Pool, target_of
 from ._protocol import Page, Request
 from ._routing import Target
 from ._session import PING_TIMEOUT, Exchange
-from ._types import Change, Data, Duration, Entry, M, WriteResult, check_no_fields
+from ._types import Change, Data, Duration, Entry, InspectedEntry, M, WriteResult, check_no_fields
 from ._writers import Writers
-from .errors import Error, ServerError, Unavailable
+from .errors import Error, ServerError, SiblingsError, Unavailable
 
 T = TypeVar("T")
 
@@ -266,7 +266,21 @@ class Core:
         expires_at: float | datetime | None,
     ) -> WriteResult | None:
         check_callable("change", change)
-        return await self._update(read, lambda entry: self.backend.call(change, entry), ttl, expires_at)
+
+        async def apply(entry: Entry) -> Any:
+            values = entry.values()
+            if len(values) < 2 or len(set(values)) < 2:
+                return await self.backend.call(change, entry)
+            used: set[str] = set()
+            result = await self.backend.call(change, InspectedEntry(entry, used))
+            if result is not Change.KEEP and "value" in used and used.isdisjoint(("values", "siblings", "merged")):
+                raise SiblingsError(
+                    f"the key has {len(values)} values from concurrent writes, and an update of entry.value would lose "
+                    'the others: merge entry.values(), or use a key that starts with "="'
+                )
+            return result
+
+        return await self._update(read, apply, ttl, expires_at)
 
     async def modify(
         self,

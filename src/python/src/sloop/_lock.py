@@ -4,10 +4,11 @@ import contextlib
 import math
 import os
 import socket
+import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
-from time import monotonic
 from typing import Generic, TypeVar
 
 from . import _commands
@@ -34,6 +35,16 @@ RETRY_DELAY = 0.05
 WITHDRAWAL_TIMEOUT = 1.0
 # A revision that no key has.
 NO_REVISION = 2**64 - 1
+# Timers stop during a suspend, so a holder reads the clock at least this often.
+MAX_SLEEP = 0.05
+
+
+def now() -> float:
+    """Reads a monotonic clock that keeps running while the machine is suspended, as the nodes' clocks do."""
+    if sys.platform == "win32":
+        return time.monotonic()
+    # On macOS, CLOCK_MONOTONIC includes a suspend, and is not the clock of time.monotonic().
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class _Claim:
@@ -60,7 +71,7 @@ class _Claim:
         await self._delete_own_value(timeout)
         self.value = f"host={socket.gethostname()} pid={os.getpid()} id={os.urandom(16).hex()}".encode()
         self.revision = NO_REVISION
-        self.leased_at = monotonic()
+        self.leased_at = now()
         waits = wait >= MIN_WAIT
         put = _commands.put(
             self.key, self.value, ttl=self.ttl, if_absent=True, wait=waits, timeout=wait if waits else timeout
@@ -78,13 +89,13 @@ class _Claim:
                     raise
         token = self.revision
         # The lease has started at an unknown point of the wait.
-        is_fresh = monotonic() - self.leased_at < RENEWAL_FRACTION * self.ttl
+        is_fresh = now() - self.leased_at < RENEWAL_FRACTION * self.ttl
         return token if is_fresh or await self.renew(timeout) else 0
 
     async def renew(self, timeout: float) -> bool:
         """Starts a new lease. Returns False if the key no longer has our value."""
         while self.revision:
-            sent_at = monotonic()
+            sent_at = now()
             put = _commands.put(self.key, self.value, if_revision=self.revision, ttl=self.ttl, timeout=timeout)
             try:
                 self.revision = (await self.core.execute(put, self.writer)).revision
@@ -147,7 +158,7 @@ class _Lease:
 
     def is_valid(self) -> bool:
         with self._mutex:
-            return not self._ended.is_set() and monotonic() < self._held_until
+            return not self._ended.is_set() and now() < self._held_until
 
     def end(self) -> None:
         with self._mutex:
@@ -161,7 +172,7 @@ class _Lease:
         await self.backend.wait(self._not_renewing, math.inf)
         try:
             timeout = WITHDRAWAL_TIMEOUT if self._lost.is_set() else claim.core.timeout
-            if not await claim.give_back(timeout) and monotonic() < self._held_until:
+            if not await claim.give_back(timeout) and now() < self._held_until:
                 self._lost.set()
         except Error:
             if not self._lost.is_set():
@@ -173,12 +184,12 @@ class _Lease:
         claim = self._claim
         try:
             while True:
-                await self.backend.wait(self._ended, claim.leased_at + RENEWAL_FRACTION * claim.ttl - monotonic())
+                await self._wait_until(claim.leased_at + RENEWAL_FRACTION * claim.ttl)
                 with self._mutex:
                     if not self.is_valid():
                         return
                     self._not_renewing.clear()
-                left = max(self._held_until - monotonic(), MIN_BACKOFF)
+                left = max(self._held_until - now(), MIN_BACKOFF)
                 try:
                     if not await claim.renew(min(left, claim.core.timeout)):
                         return
@@ -198,11 +209,16 @@ class _Lease:
     async def _watch(self, on_lost: Callable[[], object] | None) -> None:
         try:
             while self.is_valid():
-                await self.backend.wait(self._ended, self._held_until - monotonic())
+                await self._wait_until(self._held_until)
         finally:
             self._lose()
             if self._lost.is_set() and on_lost:
                 await self.backend.call(on_lost)
+
+    async def _wait_until(self, deadline: float) -> None:
+        """Waits until a time on the clock of `now`, or until the lease has ended."""
+        while not self._ended.is_set() and (left := deadline - now()) > 0:
+            await self.backend.wait(self._ended, min(left, MAX_SLEEP))
 
     def _lose(self) -> None:
         with self._mutex:
@@ -268,7 +284,7 @@ class BaseLock(Generic[E]):
         wait = _to_wait(blocking_timeout, self._blocking_timeout)
         if not (self._blocking if blocking is None else blocking):
             wait = 0
-        give_up_at = monotonic() + wait
+        give_up_at = now() + wait
         core = self._get_core()
         if self._pid != os.getpid():
             self._reset()
@@ -283,24 +299,24 @@ class BaseLock(Generic[E]):
                 return False
             claim = _Claim(core, self.key, self.ttl)
             while True:
-                left = give_up_at - monotonic()
+                left = give_up_at - now()
                 timeout = min(core.timeout, max(left, WITHDRAWAL_TIMEOUT)) if wait else core.timeout
                 try:
                     token = await claim.put_if_absent(min(left, MAX_DEADLINE), timeout)
                 except Error as error:
-                    if not error.retryable or monotonic() >= give_up_at:
+                    if not error.retryable or now() >= give_up_at:
                         raise
                     await core.backend.sleep(RETRY_DELAY)
                     continue
                 if token:
-                    if monotonic() >= claim.held_until:
+                    if now() >= claim.held_until:
                         raise LockLost(f"lost the lock {self.key!r} while acquiring it: use a ttl above {self.ttl:g} s")
                     if self.lost.is_set():
                         self.lost = self._new_event()
                     self.token = token
                     self._lease = lease = _Lease(claim, self.lost, self._on_lost)
                     return True
-                if monotonic() >= give_up_at:
+                if now() >= give_up_at:
                     return False
                 if left < MIN_WAIT:
                     await core.backend.sleep(RETRY_DELAY)

@@ -3,7 +3,7 @@
 import enum
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from ._hashing import partition_of
 from .errors import ArgumentError
@@ -163,6 +163,27 @@ class Entry:
         for other in others:
             merged.merge(other)
         return merged
+
+
+class InspectedEntry(Entry):
+    """Stands in for an entry, and adds the name of each attribute that is read to `used`."""
+
+    __slots__ = ("_target",)
+
+    def __init__(self, entry: Entry, used: set[str]) -> None:
+        self._target = entry, used
+
+    def __getattribute__(self, name: str) -> Any:
+        entry, used = object.__getattribute__(self, "_target")
+        used.add(name)
+        return getattr(entry, name)
+
+    # The inherited methods would count as a look at the siblings.
+    def __bool__(self) -> bool:
+        return self.__bool__()
+
+    def __repr__(self) -> str:
+        return self.__repr__()
 
 
 def check_no_fields(entry: Entry) -> None:

@@ -117,7 +117,8 @@ class Client:
         """Reads a key, passes the entry to `change`, and replaces all of the entry's siblings with the returned value.
 
         `Change.DELETE` deletes them instead, and `Change.KEEP` writes nothing, in which case the result is None. A
-        value for a key that has fields raises `ArgumentError`, because it would replace them.
+        value for a key that has fields raises `ArgumentError`, because it would replace them. If the key has different
+        values and `change` reads `entry.value` but not `entry.values()`, nothing is written: `SiblingsError` is raised.
 
         On a linearizable key this is atomic: it writes by compare-and-set, and starts again if another write came in
         between, so `change` may run several times. On an ordinary key, both values then remain as siblings.

@@ -17,6 +17,7 @@ __all__ = [
     "PreconditionFailed",
     "ProtocolError",
     "ServerError",
+    "SiblingsError",
     "TLSError",
     "Unavailable",
 ]
@@ -48,6 +49,10 @@ class ArgumentError(Error, ValueError):
 
 class ArgumentTypeError(Error, TypeError):
     """An argument has the wrong type."""
+
+
+class SiblingsError(Error):
+    """The function of an `update` has read only `Entry.value` of a key with several values. Nothing was written."""
 
 
 class ClientClosed(Error, RuntimeError):

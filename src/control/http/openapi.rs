@@ -76,7 +76,7 @@ const TOPOLOGY_CHANGE: &[ErrorResponse] = &[MALFORMED, TOO_SLOW, CHANGE_REJECTED
 const BASE64: &str = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw](==?)?|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=?)?$";
 
 /// Matches an operation ID that survives as a header value.
-const OPERATION_ID: &str = "^[!-~]([ -~]{0,62}[!-~])?$";
+const OPERATION_ID: &str = "^[!-~]([ -~]{0,253}[!-~])?$";
 
 /// One method of one path.
 struct Operation {
@@ -189,6 +189,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         parameter("query", "age_ms", "for a retry, the milliseconds since the first attempt was sent", &age),
         parameter("header", "X-Sloop-Context", "the same as context in the body", &nonempty),
         parameter("header", "X-Sloop-Op-Id", "the same as opId in the body", &matching(OPERATION_ID)),
+        idempotency_key(),
         parameter("header", "If-Match", "one ETag: write only if the = key has not changed since", &string),
     ];
     let write_parameters = [vec![key.clone()], request_options("w"), write_options].concat();
@@ -392,6 +393,12 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
     ]
 }
 
+fn idempotency_key() -> Value {
+    let pattern = r#"^([!#-~]([ -~]{0,253}[!-~])?|"([ !#-\[\]-~]|\\["\\]){1,255}")$"#;
+    let schema = json!({"type": "string", "pattern": pattern});
+    parameter("header", "Idempotency-Key", "the same as X-Sloop-Op-Id; may be a quoted string", &schema)
+}
+
 /// Returns the parameters of an add or a touch.
 fn edit_parameters() -> Vec<Value> {
     let key = json!({"type": "string", "pattern": "^=", "maxLength": MAX_KEY_BYTES});
@@ -403,7 +410,8 @@ fn edit_parameters() -> Vec<Value> {
         parameter("path", "key", "a linearizable key, which starts with =; percent-encoded", &key),
         parameter("query", "add", "the number to add; send either this or touch", &delta),
         parameter("query", "touch", "the new time to live, from 1ms to 100y, such as 30m, or never", &nonempty),
-        parameter("header", "X-Sloop-Op-Id", "a UUIDv7 or WRITER:NUMBER, by which a retry is deduplicated", &id),
+        parameter("header", "X-Sloop-Op-Id", "a unique ID, by which a repeat is deduplicated", &id),
+        idempotency_key(),
         parameter("header", "X-Sloop-Ttl", "time to live of a counter that this add creates", &nonempty),
         parameter("header", "X-Sloop-Expires-At", "its expiry time, in milliseconds since the Unix epoch", &time),
     ];

@@ -35,7 +35,7 @@ pub(super) struct PatchRequest {
     #[cfg_attr(test, schemars(with = "Option<std::collections::BTreeMap<String, i64>>"))]
     add: Option<Members<i64>>,
     /// Idempotency key: a retry with the same ID and key is deduplicated.
-    #[cfg_attr(test, schemars(length(min = 1, max = 64)))]
+    #[cfg_attr(test, schemars(length(min = 1, max = 255)))]
     op_id: Option<String>,
 }
 

@@ -14,6 +14,7 @@ use http_body_util::BodyExt;
 use percent_encoding::percent_decode_str;
 use serde::de::{DeserializeOwned, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer as _};
+use sloop_replication::codec::auth::sha256;
 use sloop_replication::merkle::TokenRange;
 use sloop_runtime::fair::Permit;
 use sloop_wire::duration::parse_duration;
@@ -39,6 +40,12 @@ const DEFAULT_LEAF_COUNT: usize = 1_024;
 
 /// Header with the operation ID (idempotency key) of a write.
 static OPERATION: HeaderName = HeaderName::from_static("x-sloop-op-id");
+
+/// The same header under its standard name (draft-ietf-httpapi-idempotency-key-header).
+static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
+/// Maximum length of an operation ID over HTTP, in bytes.
+const MAX_ID_BYTES: usize = 255;
 
 /// Header with the time to live of a value.
 static TTL: HeaderName = HeaderName::from_static("x-sloop-ttl");
@@ -79,10 +86,9 @@ pub(super) struct WriteRequest<'a> {
     /// Has no effect.
     #[serde(borrow, rename = "nodeId")]
     _node_id: Option<Cow<'a, str>>,
-    /// Idempotency key: a retry with the same ID and key is deduplicated. For a linearizable key, it must be a UUIDv7
-    /// or `WRITER:NUMBER`.
+    /// Idempotency key: a repeat with the same ID and key is deduplicated.
     #[serde(borrow)]
-    #[cfg_attr(test, schemars(length(min = 1, max = 64)))]
+    #[cfg_attr(test, schemars(length(min = 1, max = 255)))]
     op_id: Option<Cow<'a, str>>,
     /// Causal context from the last read. The write replaces exactly the versions that it covers; "none" replaces
     /// nothing.
@@ -390,12 +396,44 @@ pub(super) fn write_options(
 ) -> Result<WriteOptions> {
     let context = body_or_header("context", context, headers, &CONTEXT)?;
     let id = body_or_header("opId", id, headers, &OPERATION)?;
-    let operation = match id {
-        None => None,
-        Some(id) if key.is_linearizable() => Some(id.parse::<OperationNumber>()?.into()),
-        Some(id) => Some(OperationId::new(id).map_err(ServerError::from)?),
-    };
+    let standard_id = header(headers, &IDEMPOTENCY_KEY)?.map(unquote).transpose()?;
+    if id.is_some() && standard_id.is_some() && id != standard_id.as_deref() {
+        return Err(ApiError::malformed(format!("{IDEMPOTENCY_KEY} differs from {OPERATION} or opId: send only one")));
+    }
+    let operation = id.or(standard_id.as_deref()).map(|id| operation_id(key, id)).transpose()?;
     Ok(WriteOptions { mode: write_mode(headers, context)?, operation })
+}
+
+/// Converts the text of an operation ID. One that is too long for the binary protocol is hashed.
+fn operation_id(key: &Key, text: &str) -> Result<OperationId> {
+    let length = text.len();
+    if !(1..=MAX_ID_BYTES).contains(&length) {
+        return Err(ApiError::malformed(format!("the operation id has {length} bytes: use 1 to {MAX_ID_BYTES}")));
+    }
+    if key.is_linearizable()
+        && let Some(numbered) = OperationNumber::from_timed_text(text)
+    {
+        return Ok(numbered.into());
+    }
+    let id = OperationId::new(text).or_else(|_| OperationId::new(hex::encode(sha256(text.as_bytes()))));
+    Ok(id.map_err(ServerError::from)?)
+}
+
+/// Decodes a quoted string (RFC 8941, §3.3.3). Text that does not start with a quote is returned as it is.
+fn unquote(text: &str) -> Result<String> {
+    let Some(quoted) = text.strip_prefix('"') else { return Ok(text.to_owned()) };
+    let mut unquoted = String::new();
+    let mut chars = quoted.chars();
+    loop {
+        match chars.next() {
+            Some('"') if chars.as_str().is_empty() => return Ok(unquoted),
+            Some('\\') if chars.as_str().starts_with(['"', '\\']) => unquoted.extend(chars.next()),
+            Some('"' | '\\') | None => {
+                return Err(ApiError::malformed(format!("{IDEMPOTENCY_KEY} has a stray quote or backslash")));
+            }
+            Some(other) => unquoted.push(other),
+        }
+    }
 }
 
 /// Parses the headers of a write that has no body.

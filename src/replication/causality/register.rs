@@ -6,11 +6,13 @@
 //! repair and transfers can spread registers like any other versions.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sloop_wire::types::{ActorId, Dot, NodeId, Value, WallTime};
 use smallvec::smallvec;
 
 use super::{CausalHistory, DotRange, Version, VersionExtras, VersionSet};
+use crate::limits::DEDUP_WINDOW;
 
 /// A Paxos ballot, which covers all keys of a partition. The default is lower than any ballot in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -63,7 +65,7 @@ pub struct Register {
 pub struct OperationResult {
     /// The first half of the operation id. A writer has one operation in flight per key.
     pub writer: u64,
-    /// The second half, which increases with each operation of the writer.
+    /// The second half, which increases with each operation of the writer. It is 0 for an opaque id.
     pub number: u64,
     /// Distinguishes a retry from a different write with the same id.
     pub digest: u64,
@@ -103,6 +105,13 @@ impl OperationResult {
     /// Whether the verdict says that the write created a revision.
     pub fn is_applied(&self) -> bool {
         matches!(self.verdict, Verdict::Written | Verdict::Deleted)
+    }
+
+    /// Returns whether the result must stay, because its id is opaque and within the deduplication window. No number
+    /// could stand in for it. `steady_for` is the time since `now` last jumped forward.
+    pub fn is_pinned(&self, now: WallTime, steady_for: Duration) -> bool {
+        self.number == 0
+            && Duration::from_millis(now.0.saturating_sub(self.decided_at.0)).min(steady_for) < DEDUP_WINDOW
     }
 }
 

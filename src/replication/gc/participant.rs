@@ -391,6 +391,10 @@ fn has_recent_write(state: &ShardState, key: &Key, versions: &VersionSet, grace:
 /// Returns the floor that replaces a deleted or expired register, or `None` if it is too early to remove it. The
 /// floor rejects operations up to its number on every absent key, so that number has to be well in the past.
 fn floor_after(state: &ShardState, register: &Register, versions: &VersionSet, grace: Duration) -> Option<Floor> {
+    let steady_for = state.now.instant.since(state.view.clock.steady_since);
+    if register.results.iter().any(|result| result.is_pinned(state.cluster_time(), steady_for)) {
+        return None;
+    }
     let mut floor = register.floor();
     // An expiry takes a revision, as its tombstone would have.
     let expires = versions.as_slice().iter().any(|version| version.expires_at().is_some());

@@ -461,6 +461,7 @@ impl ActiveKey {
         });
         batch.uncertainty =
             if is_time_confirmed { uncertainty } else { uncertainty.widened_to(round.time_upper_bound, now) };
+        batch.steady_for = cx.state.now.instant.since(cx.state.view.clock.steady_since);
         batch.interpreter = cx.shared.interpreter;
         batch.is_disk_full = cx.state.throttle.is_disk_full || cx.router.lacks_acceptors(cx.state, partition);
         let mut waiters = self.waiters.clone();
@@ -505,8 +506,7 @@ impl ActiveKey {
         cx.state.stats.paxos_accepts += 1;
         cx.state.stats.paxos_rewrites += u64::from(!batch.is_changed());
         let counter = cx.state.ballots.next_counter(cx.state.now.instant);
-        let steady_for = cx.state.now.instant.since(cx.state.view.clock.steady_since);
-        let register = batch.into_register(ballot, counter, steady_for).with_parent(parent);
+        let register = batch.into_register(ballot, counter).with_parent(parent);
         let register = Arc::new(register).with_voter(cx.state.view.me);
         let (newest, lsn) = cx.state.merge(&self.key, &register, newest);
         self.request_votes(cx, ballot, VoteKind::Accept { register, fits_reserve }, lsn);

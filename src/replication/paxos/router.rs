@@ -24,7 +24,7 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 
 use super::writers::{Writers, check_client_id};
 use crate::collections::timers::Timers;
-use crate::ids::RequestId;
+use crate::ids::{ClusterVersion, RequestId};
 use crate::io::SenderState;
 use crate::io::store::{AdmissionError, LocalStore};
 use crate::limits::{FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MIN_BULK_VALUE_BYTES, MIN_LARGE_SET_BYTES, WAIT_MARGIN};
@@ -125,8 +125,7 @@ impl Router {
             return state.reply(reply_to.requester, Err(error));
         }
         if let Requester::Client(_) = reply_to.requester
-            && let Some(id) = request.operation().and_then(OperationNumber::from_id)
-            && let Err(error) = check_client_id(id, request.options().retry, state.cluster_time())
+            && let Err(error) = accept_client_id(state, &mut request)
         {
             return state.reply(reply_to.requester, Err(error));
         }
@@ -436,7 +435,7 @@ impl Router {
 
 impl Pending {
     fn operation(&self) -> Option<OperationNumber> {
-        self.request.operation().and_then(OperationNumber::from_id)
+        self.request.operation().map(OperationNumber::of)
     }
 
     fn forward(&mut self, state: &mut ShardState, reply_to: ReplyTo, to: NodeId) {
@@ -575,6 +574,23 @@ fn lacks_acceptors(state: &ShardState, full_acceptors: &BTreeMap<NodeId, Instant
 /// Returns the proposer that has ended this shard's last ballot within the [`YIELD_TIME`].
 fn recent_winner(state: &ShardState, partition: Partition) -> Option<ActorId> {
     state.ballots.ended(partition).filter(|ended| state.now.instant.since(ended.at) < YIELD_TIME)?.outbid_by
+}
+
+/// Checks the operation id that a client has sent, if any. A write with an opaque one always counts as a retry, because
+/// its sender may repeat it unchanged.
+fn accept_client_id(state: &ShardState, request: &mut Request) -> Result<(), ServerError> {
+    let Some(id) = request.operation().map(OperationNumber::of) else { return Ok(()) };
+    if !id.is_opaque() {
+        return check_client_id(id, request.options().retry, state.cluster_time());
+    }
+    // An older proposer would evict the result early.
+    if state.view.version < ClusterVersion::FIFTH {
+        return Err(ServerError::NotFinalized { needed: ClusterVersion::FIFTH.0, active: state.view.version.0 });
+    }
+    if let Some(options) = request.options_mut() {
+        options.retry = true;
+    }
+    Ok(())
 }
 
 /// Rejects a group that could not be forwarded in one frame. Other requests are limited by the size of a value.

@@ -520,7 +520,7 @@ impl Shard {
             PeerRequest::Withdraw { key, operation } => {
                 self.write_stall.withdraw(|_, request| {
                     request.and_then(Request::key) == Some(&key)
-                        && request.and_then(Request::operation).and_then(OperationNumber::from_id) == Some(operation)
+                        && request.and_then(Request::operation).map(OperationNumber::of) == Some(operation)
                 });
                 for waiter in paxos.router.forwarded_waiters(&key, operation) {
                     paxos.withdraw(state, waiter);

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sloop_wire::frame::{CorrelationId, Frame};
-use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Request};
+use sloop_wire::message::{ClientRequest, ClientResponse, OperationNumber, Outcome, Request};
+use sloop_wire::types::Key;
 use sloop_wire::{decode_response, encode_request};
 
 use crate::cluster::Env;
@@ -33,7 +34,7 @@ pub(super) fn send_to_node(
     }
     env.checker.on_invoked(env.now, caller, node, request);
     let mut frame = BytesMut::new();
-    encode_request(&mut frame, CorrelationId(number), &ClientRequest::Single(request.clone()))
+    encode_request(&mut frame, CorrelationId(number), &ClientRequest::Single(as_sent(request.clone())))
         .expect("small requests fit in a frame");
     let partition = request.partition(env.ring());
     let endpoint = &env.endpoints[node];
@@ -43,6 +44,17 @@ pub(super) fn send_to_node(
     env.schedule(delay, Event::Core(addr, CoreEvent::ClientRequest { caller, frame: frame.freeze() }));
     env.schedule(request.timeout() + REPLY_GRACE, Event::Client(client, ClientEvent::Timeout(number)));
     addr
+}
+
+/// Removes the mark from a retry with an opaque id, which a linearizable key must recognize without it.
+fn as_sent(mut request: Request) -> Request {
+    if request.key().is_some_and(Key::is_linearizable)
+        && request.operation().is_some_and(|id| OperationNumber::of(id).is_opaque())
+        && let Some(options) = request.options_mut()
+    {
+        options.retry = false;
+    }
+    request
 }
 
 /// Decodes a reply. Fails if the connection was closed instead.

@@ -40,6 +40,7 @@ pub(super) struct Registers {
     last_writer: u64,
     puts: u64,
     adds: u64,
+    opaque_ids: u64,
 }
 
 /// The state of one client.
@@ -67,7 +68,15 @@ impl Registers {
         let names = (0..).map(|i| Key::new(format!("{KEY_PREFIX}k{i}")).expect("a short key"));
         let keys = names.filter(|key| ring.partition(key) < Partition(PARTITIONS)).take(KEYS).collect();
         let writers = (1..=clients as u64).map(|id| Writer { id, ..Writer::default() }).collect();
-        Registers { keys, resting: BTreeMap::new(), writers, last_writer: clients as u64, puts: 0, adds: 0 }
+        Registers {
+            keys,
+            resting: BTreeMap::new(),
+            writers,
+            last_writer: clients as u64,
+            puts: 0,
+            adds: 0,
+            opaque_ids: 0,
+        }
     }
 
     pub(super) fn random_request(&mut self, client: usize, env: &mut Env) -> Request {
@@ -257,10 +266,17 @@ impl Registers {
             5..9 => 1_200,
             _ => 0,
         };
+        // An opaque id delays garbage collection for longer than a run lasts, so the last keys get none.
+        let is_opaque = request.key().is_some_and(|key| !self.keys[4..].contains(key)) && env.rng.per_mille(200);
         if let Some(operation) = request.operation_mut()
             && env.rng.per_mille(750)
         {
-            *operation = Some(self.writers[client].next_operation(env));
+            *operation = Some(if is_opaque {
+                self.opaque_ids += 1;
+                OperationId::new(format!("opaque-{}", self.opaque_ids)).expect("a short id")
+            } else {
+                self.writers[client].next_operation(env)
+            });
         }
         request
     }

@@ -665,7 +665,7 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
         is_disputed |= summaries.windows(2).any(|pair| pair[0].expiring != pair[1].expiring);
         is_disputed |= replicas.iter().any(|index| {
             let mut stored = world.cluster.env.checker.model.nodes[*index].data.values();
-            stored.any(|versions| has_future_operation(versions, cluster_time_at(world, *index)))
+            stored.any(|versions| has_recent_operation(versions, cluster_time_at(world, *index)))
         });
         if has_short_grace(world)
             && summaries.iter().any(|summary| summary.tombstones + summary.expiring > 0)
@@ -697,7 +697,7 @@ fn key_to_collect(world: &World, partition: Partition, replicas: &[NodeIndex]) -
         replicas.iter().any(|index| {
             let now = now.or_else(|| cluster_time_at(world, *index));
             let versions = model.nodes[*index].data.get(key);
-            versions.is_some_and(|versions| !is_expired(versions, now) || has_future_operation(versions, now))
+            versions.is_some_and(|versions| !is_expired(versions, now) || has_recent_operation(versions, now))
         })
     };
     let mut stored = replicas.iter().flat_map(|index| &model.nodes[*index].data);
@@ -707,9 +707,13 @@ fn key_to_collect(world: &World, partition: Partition, replicas: &[NodeIndex]) -
 }
 
 /// Whether a register has an operation number from a clock that was ahead. It stays until that time has passed, because
-/// its number would otherwise raise the partition's floor and lock out other writers.
-fn has_future_operation(versions: &VersionSet, now: Option<WallTime>) -> bool {
-    versions.register().is_some_and(|register| now.is_some_and(|now| register.floor().operation / 1_000 > now.0))
+/// its number would otherwise raise the partition's floor and lock out other writers. So does one with an opaque id,
+/// whose window outlasts the run.
+fn has_recent_operation(versions: &VersionSet, now: Option<WallTime>) -> bool {
+    versions.register().is_some_and(|register| {
+        register.results.iter().any(|result| result.number == 0)
+            || now.is_some_and(|now| register.floor().operation / 1_000 > now.0)
+    })
 }
 
 /// Returns the cluster time according to one node.

@@ -18,6 +18,12 @@ use crate::types::{Key, OperationId};
 const CONTEXT_FORMAT: u8 = b'=';
 const CONTEXT_BYTES: usize = 1 + 4 + 8;
 
+/// Operation numbers are below this, which is a time in the year 2112. Sixteen bytes of text never are.
+const NUMBER_LIMIT: u64 = 1 << 52;
+
+/// The lowest number in `WRITER:NUMBER`, which is a time in 2001. `order:17` is therefore not a numbered id.
+const MIN_TEXT_NUMBER: u64 = 1_000_000_000_000_000;
+
 /// Returns the context of a linearizable key at `revision`, which is 0 if the key has no value.
 pub fn revision_context(key: &Key, revision: u64) -> Bytes {
     Bytes::copy_from_slice(&encode_context(key, revision))
@@ -99,6 +105,27 @@ impl OperationNumber {
         Some(OperationNumber { writer: u64::from_le_bytes(*writer), number: u64::from_le_bytes(*number) })
     }
 
+    /// Returns the writer and the number under which a key stores an operation. An id that does not consist of them is
+    /// [opaque](OperationNumber::is_opaque).
+    pub fn of(id: &OperationId) -> OperationNumber {
+        OperationNumber::from_id(id)
+            .filter(|operation| operation.number < NUMBER_LIMIT)
+            .or_else(|| OperationNumber::from_timed_text(str::from_utf8(id.as_bytes()).ok()?))
+            .unwrap_or_else(|| OperationNumber { writer: seahash::hash(id.as_bytes()), number: 0 })
+    }
+
+    /// Returns whether the id tells no time, like a UUIDv4. It is then a writer of its own with the number 0, and a key
+    /// has to remember it for the whole deduplication window.
+    pub fn is_opaque(self) -> bool {
+        self.number == 0
+    }
+
+    /// Parses an id that tells its time: a UUIDv7, or `WRITER:NUMBER` with a plausible number of microseconds.
+    pub fn from_timed_text(text: &str) -> Option<OperationNumber> {
+        let operation: OperationNumber = text.parse().ok()?;
+        (MIN_TEXT_NUMBER..NUMBER_LIMIT).contains(&operation.number).then_some(operation)
+    }
+
     /// Each UUIDv7 (RFC 9562) is a writer of its own, whose only number is the UUID's timestamp.
     fn from_uuid(text: &str) -> Option<OperationNumber> {
         let digits = text.replace('-', "");
@@ -129,10 +156,7 @@ impl FromStr for OperationNumber {
             None => OperationNumber::from_uuid(text),
         };
         parsed.ok_or_else(|| {
-            malformed(
-                "the operation id of a linearizable key must be a UUIDv7, or WRITER:NUMBER with the time in \
-                 microseconds since 1970 as NUMBER",
-            )
+            malformed("expected a UUIDv7, or WRITER:NUMBER with the time in microseconds since 1970 as NUMBER")
         })
     }
 }
@@ -161,9 +185,6 @@ pub(super) fn validate(request: &Request, key: &Key) -> Result<(), ServerError> 
             return Err(wrong_key_kind("a linearizable key has no siblings: replace its value instead"));
         }
         mode.expected_revision(key)?;
-    }
-    if request.operation().is_some_and(|id| OperationNumber::from_id(id).is_none()) {
-        return Err(wrong_key_kind("the operation id of a linearizable key has 16 bytes: a writer and a number"));
     }
     Ok(())
 }
@@ -244,9 +265,21 @@ mod tests {
         assert_eq!(code(put("=a", WriteMode::RestoredSibling)), Some(34));
         let (blind, none) = (put("=a", WriteMode::Blind), RequestOptions::default());
         assert_eq!(code(Put { options: RequestOptions { quorum: 1, ..none }, ..blind.clone() }), Some(34));
-        assert_eq!(code(Put { operation: OperationId::new("short").ok(), ..blind }), Some(34));
+        assert_eq!(code(Put { operation: OperationId::new("short").ok(), ..blind }), None);
         let stale = Get { options: RequestOptions { max_staleness_ms: Some(5), ..none }, ..Get::new(key("=a")) };
         assert!(matches!(Request::Get(stale).validate(), Err(ServerError::WrongKeyKind { .. })));
+    }
+
+    #[test]
+    fn ids_without_a_plausible_time_are_opaque() {
+        for text in ["a", "order:17", "sixteen-bytes-id", "a:99999999999999999", "017f22e2-79b0-4cc3-98c4-dc0c0c07398f"]
+        {
+            assert_eq!(OperationNumber::from_timed_text(text), None, "{text}");
+            assert!(OperationNumber::of(&OperationId::new(text).unwrap()).is_opaque(), "{text}");
+        }
+        let numbered = OperationNumber::from_timed_text("ann:1800000000000000").unwrap();
+        assert_eq!(OperationNumber::of(&numbered.into()), numbered);
+        assert_eq!(OperationNumber::of(&OperationId::new("ann:1800000000000000").unwrap()), numbered);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! | Place | Protects | Causes |
 //! |---|---|---|
 //! | The port | Memory | `request_memory`, `response_memory`, `http_limit`, `core_stalled` |
-//! | The shard | Concurrency | `queue`, `pending`, `listings`, `script_time` |
+//! | The shard | Concurrency | `queue`, `pending`, `listings`, `script_time`, `operation_ids` |
 //! | The store | Its backlog | `disk_backlog` |
 //!
 //! The node that refuses counts the cause in `sloop_refusals_total`, and names it in its log and in the client's
@@ -39,6 +39,8 @@ pub enum Refusal {
     Listings,
     /// Shard: the tenant's scripts have used up their share of the core's time.
     ScriptTime,
+    /// Shard: a linearizable key remembers as many opaque operation ids as it can.
+    OperationIds,
     /// Store: the WAL queue, the memtables or the unflushed WAL are at their limit. The write has waited for half of
     /// its timeout or `MAX_WRITE_STALL`, or could not wait because the disk hangs or too many others are waiting.
     DiskBacklog,
@@ -46,7 +48,7 @@ pub enum Refusal {
 
 impl Refusal {
     /// All causes, in the order of their discriminants.
-    pub const ALL: [Refusal; 9] = [
+    pub const ALL: [Refusal; 10] = [
         Refusal::RequestMemory,
         Refusal::ResponseMemory,
         Refusal::HttpLimit,
@@ -55,6 +57,7 @@ impl Refusal {
         Refusal::Pending,
         Refusal::Listings,
         Refusal::ScriptTime,
+        Refusal::OperationIds,
         Refusal::DiskBacklog,
     ];
 
@@ -79,6 +82,9 @@ impl Refusal {
             Refusal::Pending => ("pending", "too much is waiting for the disk or other nodes"),
             Refusal::Listings => ("listings", "too many listings or scans are in flight"),
             Refusal::ScriptTime => ("script_time", "scripts have used up their CPU time"),
+            Refusal::OperationIds => {
+                ("operation_ids", "the key has had too many random operation ids in 10 minutes, so use UUIDv7s")
+            }
             Refusal::DiskBacklog => ("disk_backlog", "the disk is not keeping up with writes"),
         }
     }

@@ -40,10 +40,9 @@ async fn entity_tag_is_the_revision() {
 #[tokio::test]
 async fn options_must_suit_the_kind_of_key() {
     let server = TestServer::start(None).await;
-    let cases: [(&str, &[_], &str); 4] = [
+    let cases: [(&str, &[_], &str); 3] = [
         ("/kv/=a?w=1", &[], "majority"),
         ("/kv/=a", &[("x-sloop-context", "none")], "no siblings"),
-        ("/kv/=a", &[("x-sloop-op-id", "order-17")], "WRITER:NUMBER"),
         ("/kv/=a?wait=true", &[], "If-None-Match"),
     ];
     for (path, headers, error) in cases {

@@ -396,7 +396,7 @@ async fn keys_have_1_to_1040_bytes() {
 #[tokio::test]
 async fn invalid_bodies_return_400_with_the_reason() {
     let server = TestServer::start(None).await;
-    let long_id = json!({"valueBase64": "", "opId": "x".repeat(65)}).to_string();
+    let long_id = json!({"valueBase64": "", "opId": "x".repeat(256)}).to_string();
     let cases = [
         ("", "the request has no body"),
         (r#"{"valueBase64":"#, "the body is not of the form"),
@@ -406,8 +406,8 @@ async fn invalid_bodies_return_400_with_the_reason() {
         (r#"{"valueBase64":"","opId":7}"#, "expected a string"),
         (r#"{"valueBase64":"","nodeId":7}"#, "expected a string"),
         (r#"{"valueBase64":"*"}"#, "valueBase64 is not base64"),
-        (r#"{"valueBase64":"","opId":""}"#, "operation id has 0 bytes, but must have 1 to 64"),
-        (&long_id, "operation id has 65 bytes"),
+        (r#"{"valueBase64":"","opId":""}"#, "operation id has 0 bytes: use 1 to 255"),
+        (&long_id, "operation id has 256 bytes"),
         (r#"{"valueBase64":"","context":"AAAA"}"#, "context"),
         (r#"{"valueBase64":"","context":"bm9uc2Vuc2U="}"#, "context"),
         (r#"{"valueBase64":"","contxt":"x"}"#, "unknown field `contxt`"),

@@ -2,8 +2,9 @@
 //!
 //! A write is applied at most once, because the register that reflects it also stores its result. A writer has one
 //! operation in flight and numbers its operations in ascending order, so one result per writer is enough (Ongaro,
-//! "Consensus: Bridging Theory and Practice", 2014, §6.3). Any result may be evicted at any time: the register then
-//! rejects all operations of unknown writers up to that number.
+//! "Consensus: Bridging Theory and Practice", 2014, §6.3). Such a result may be evicted at any time: the register
+//! then rejects all operations of unknown writers up to that number. An opaque id has no number, so its result stays
+//! for the deduplication window, and the register rejects new ones while it has no room.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -15,7 +16,7 @@ use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::limits::MAX_OPERATION_LEAD;
 use sloop_wire::message::{
     Change, Delete, Edit, EditError, EditResult, Group, Interpreter, OperationNumber, Outcome, Precondition, Program,
-    Put, QuorumReport, ReadResult, Reply, Request, RequestOptions, ServerError, SetCondition, Sibling, Watch,
+    Put, QuorumReport, ReadResult, Refusal, Reply, Request, RequestOptions, ServerError, SetCondition, Sibling, Watch,
     WriteMode, WriteResult, revision_context, write_digest,
 };
 use sloop_wire::response::{get_outcome, outcome_bytes, put_outcome};
@@ -37,6 +38,10 @@ const RETENTION: [(usize, Duration); 3] =
 /// Maximum size of a previous value that a result stores, in bytes. A retry cannot return a larger one.
 const MAX_PREVIOUS_BYTES: usize = 1_024;
 
+/// Maximum size of the results of opaque ids in one register. Each counts [`RESULT_BYTES`] and its previous value.
+const MAX_PINNED_BYTES: usize = 4_096 * RESULT_BYTES;
+const RESULT_BYTES: usize = 64;
+
 /// A register while the requests of one round are applied to it. The replies are valid only if the round succeeds.
 #[derive(Clone, Debug)]
 pub(crate) struct Batch<'a> {
@@ -57,6 +62,9 @@ pub(crate) struct Batch<'a> {
     pub(super) is_disk_full: bool,
     /// How wrong `now` may be.
     pub(super) uncertainty: Uncertainty,
+    /// The time since the cluster time last jumped forward. No result counts as older than that, so that such a jump
+    /// evicts none early.
+    pub(super) steady_for: Duration,
     pub(super) interpreter: Option<&'static dyn Interpreter>,
     /// Why the current request cannot be decided by the time that this node knows, if that has turned out.
     clock_error: Option<ServerError>,
@@ -83,6 +91,7 @@ impl<'a> Batch<'a> {
             base: (floor.revision, 0),
             is_disk_full: false,
             uncertainty: Uncertainty::default(),
+            steady_for: Duration::MAX,
             interpreter: None,
             clock_error: None,
         };
@@ -224,13 +233,10 @@ impl<'a> Batch<'a> {
 
     /// Returns the versions to propose. `counter` numbers the proposals of the ballot's proposer. If nothing has
     /// changed, they differ from the previous ones only in their rank.
-    ///
-    /// `steady_for` is the time since the cluster time last jumped forward. No result counts as older than that, so
-    /// that such a jump evicts none early.
-    pub(crate) fn into_register(self, ballot: Ballot, counter: u64, steady_for: Duration) -> VersionSet {
+    pub(crate) fn into_register(self, ballot: Ballot, counter: u64) -> VersionSet {
         let mut register = Register { ballot, ..self.register.into_owned() };
         if self.is_changed {
-            evict_results(&mut register, self.now, steady_for);
+            evict_results(&mut register, self.now, self.steady_for);
         }
         register.into_versions(counter, self.value, self.written_at, self.expires_at)
     }
@@ -276,6 +282,7 @@ impl<'a> Batch<'a> {
         let results = &self.register.results;
         let highest = match results.binary_search_by_key(&writer, |result| result.writer) {
             Ok(index) if results[index].number == number => return Ok(Some(&results[index])),
+            _ if operation.is_opaque() => return self.check_room_for_opaque_id().map(|()| None),
             Ok(index) => results[index].number,
             Err(_) => self.register.forgotten,
         };
@@ -292,6 +299,12 @@ impl<'a> Batch<'a> {
         } else {
             Ok(None)
         }
+    }
+
+    fn check_room_for_opaque_id(&self) -> Result<(), ServerError> {
+        let pinned = self.register.results.iter().filter(|result| result.is_pinned(self.now, self.steady_for));
+        let bytes: usize = pinned.map(|result| RESULT_BYTES + result.previous.as_ref().map_or(0, Value::len)).sum();
+        if bytes < MAX_PINNED_BYTES { Ok(()) } else { Err(ServerError::overloaded(Refusal::OperationIds)) }
     }
 
     /// Applies a put, or a delete if there is no `value`, unless the key's revision differs from `expected`.
@@ -473,18 +486,20 @@ fn digest_of(request: &Request) -> u64 {
     }
 }
 
-/// Evicts the results that [`RETENTION`] does not cover.
+/// Evicts the results that are neither pinned nor covered by [`RETENTION`].
 fn evict_results(register: &mut Register, now: WallTime, steady_for: Duration) {
+    register.results.retain(|result| result.number > 0 || result.is_pinned(now, steady_for));
     // A number that is ahead of the clock stays for longer, since evicting it would lock out other writers.
     let recency = |result: &OperationResult| (micros(result.decided_at).max(result.number), result.writer);
-    let mut newest_first: SmallVec<[_; 16]> = register.results.iter().map(recency).collect();
+    let numbered = register.results.iter().filter(|result| result.number > 0);
+    let mut newest_first: SmallVec<[_; 16]> = numbered.map(recency).collect();
     newest_first.sort_unstable_by_key(|recency| Reverse(*recency));
     let first_evicted = newest_first.into_iter().enumerate().find(|(index, (time, _))| {
         let age = Duration::from_micros(micros(now).saturating_sub(*time)).min(steady_for);
         !RETENTION.iter().any(|(count, max_age)| index < count && age < *max_age)
     });
     if let Some((_, cutoff)) = first_evicted {
-        for evicted in register.results.extract_if(.., |result| recency(result) <= cutoff) {
+        for evicted in register.results.extract_if(.., |result| result.number > 0 && recency(result) <= cutoff) {
             register.forgotten = register.forgotten.max(evicted.number);
         }
     }
@@ -498,11 +513,11 @@ fn resolve_expiry(options: &RequestOptions, may_be_past: bool, now: WallTime) ->
 }
 
 fn operation_of(request: &Request) -> Result<OperationNumber, ServerError> {
-    request.operation().and_then(OperationNumber::from_id).ok_or_else(not_a_numbered_write)
+    request.operation().map(OperationNumber::of).ok_or_else(not_a_numbered_write)
 }
 
 fn not_a_numbered_write() -> ServerError {
-    ServerError::Malformed { reason: "a proposer accepts only gets, and writes with a writer and a number".to_owned() }
+    ServerError::Malformed { reason: "a proposer accepts only gets, and writes with an operation id".to_owned() }
 }
 
 /// Returns the dot that clients see. The stored one changes whenever a new ballot rewrites the register.

@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use sloop_wire::message::{ApplyRequest, Change, Expiry, Get, ProgramEffect, SetCondition, TouchCondition};
+use sloop_wire::types::OperationId;
 
 use super::*;
 use crate::causality::encoding::{decode_versions, encode_versions};
@@ -30,7 +31,7 @@ impl TestKey {
         batch.interpreter = Some(&Counter);
         let outcomes = requests.iter().map(|request| batch.apply(request)).collect();
         if batch.is_changed() {
-            let proposal = batch.into_register(Ballot::default(), self.proposals + 1, Duration::MAX);
+            let proposal = batch.into_register(Ballot::default(), self.proposals + 1);
             self.proposals += 1;
             self.stored = Some(decode_versions(&encode_versions(&proposal)).unwrap());
         }
@@ -277,7 +278,7 @@ fn rewrite_changes_only_the_rank() {
     k.sleep(1_000);
     let ballot = Ballot { count: 5, ..Ballot::default() };
     let expected = Register { ballot, ..k.register().clone() }.into_versions(9, None, START, None);
-    assert_eq!(k.batch().into_register(ballot, 9, Duration::MAX), expected);
+    assert_eq!(k.batch().into_register(ballot, 9), expected);
 }
 
 #[test]
@@ -480,4 +481,45 @@ fn full_disk_refuses_only_the_writes_that_need_space() {
         assert_eq!(outcome.err(), (!fits).then_some(ServerError::DiskFull));
         assert!(batch.is_changed() == fits && batch.fits_reserve(), "a refusal leaves no trace");
     }
+}
+
+fn opaque(id: usize, change: Change) -> Request {
+    let operation = OperationId::new(format!("order:{id}")).ok();
+    Request::Edit(Edit { operation, ..Edit::new(key(), change) })
+}
+
+#[test]
+fn opaque_id_outlasts_other_writers_and_a_delete() {
+    let mut k = TestKey::new();
+    let add = opaque(0, Change::Add(1));
+    let first = k.run(&add);
+    let others: Vec<_> = (1..2_000).map(|writer| put(writer, micros(k.now), "5", WriteMode::Blind)).collect();
+    k.run_batch(&others);
+    k.sleep(599);
+    k.run(&opaque(1, Change::Delete)).unwrap();
+    assert_eq!((k.run(&add), k.get().0), (first, None));
+    assert_eq!(k.run(&opaque(0, Change::Add(2))), Err(ServerError::OperationReused));
+
+    k.sleep(1);
+    k.run(&opaque(2, Change::Add(1))).unwrap();
+    assert_eq!(k.register().results.len(), 2, "the window of the first id is over");
+}
+
+#[test]
+fn key_rejects_opaque_ids_that_it_cannot_remember() {
+    let mut k = TestKey::new();
+    let adds: Vec<_> = (0..=4_096).map(|id| opaque(id, Change::Add(1))).collect();
+    let outcomes = k.run_batch(&adds);
+    assert_eq!(outcomes[4_096], Err(ServerError::overloaded(Refusal::OperationIds)));
+    k.sleep(599);
+    assert_eq!(k.run_batch(&adds), outcomes);
+    assert_eq!(k.get().0, Some(value("4096")));
+    k.run(&edit(1, micros(k.now), Change::Add(1))).expect("numbered ids need no room");
+
+    k.sleep(1);
+    let mut after_jump = k.batch();
+    after_jump.steady_for = Duration::from_secs(1);
+    assert_eq!(after_jump.apply(&adds[4_096]), outcomes[4_096]);
+    k.run(&adds[4_096]).unwrap();
+    assert_eq!(k.get().0, Some(value("4098")));
 }

@@ -33,6 +33,7 @@ mod local_quorums;
 mod logs;
 mod lost_disks;
 mod netns;
+mod operation_ids;
 mod operators;
 mod overwrite;
 mod read_errors;

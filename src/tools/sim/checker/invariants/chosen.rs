@@ -59,7 +59,8 @@ fn check_descent(model: &Model, key: &Key, chosen: &Proposal, proposal: &Proposa
             (listed.verdict, listed.revision) == (result.verdict, result.revision)
         }
         Some(listed) => listed.number > result.number,
-        None => result.number <= new.forgotten,
+        // No run lasts as long as the window of an opaque id.
+        None => (1..=new.forgotten).contains(&result.number),
     };
     let content = |proposal: &Proposal| (proposal.version().value.clone(), proposal.version().expires_at());
     let is_newer =

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use futures_util::future::join_all;
-use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Reply, Request, RingNode, VersionList};
+use sloop_wire::message::{
+    ClientRequest, ClientResponse, NodeInfo, Reply, Request, RingNode, ServerError, VersionList,
+};
 use sloop_wire::ring::LayoutId;
 use sloop_wire::timeouts::CLIENT_PROBE_TIMEOUT;
 use sloop_wire::types::{Key, NodeId, OperationId};
@@ -154,6 +156,17 @@ impl Client {
         match self.execute(ClientRequest::Ping).await? {
             ClientResponse::Pong => Ok(()),
             other => Err(Error::unexpected("a ping", &other)),
+        }
+    }
+
+    /// Has a node log that this client starts to delete all keys with `prefix`.
+    #[doc(hidden)]
+    pub async fn announce_delete(&self, prefix: &[u8]) -> Result<()> {
+        let prefix_bytes = u16::try_from(prefix.len()).unwrap_or(u16::MAX);
+        match self.execute(ClientRequest::AnnounceDelete { prefix_bytes }).await {
+            // Nodes before 0.5.0 reject the request as unknown.
+            Ok(_) | Err(Error::Server(ServerError::Malformed { .. })) => Ok(()),
+            Err(error) => Err(error),
         }
     }
 

@@ -168,7 +168,10 @@ pub(super) fn requests_mut(request: &mut ClientRequest) -> &mut [Request] {
     match request {
         ClientRequest::Single(request) => std::slice::from_mut(request),
         ClientRequest::Batch(requests) => requests,
-        ClientRequest::Ping | ClientRequest::Info | ClientRequest::Ring { .. } => &mut [],
+        ClientRequest::Ping
+        | ClientRequest::Info
+        | ClientRequest::AnnounceDelete { .. }
+        | ClientRequest::Ring { .. } => &mut [],
     }
 }
 

@@ -52,7 +52,7 @@ pub enum Error {
         response: String,
     },
     /// [`Entry::value`](super::Entry::value) was called for a key that has several values.
-    #[error("key {key} has {count} siblings: merge them, or use `Entry::latest` to take the most recent one")]
+    #[error("key {key} has {count} siblings: merge `Entry::siblings`, or outside an update use `Entry::latest`")]
     Siblings {
         /// The key.
         key: Key,

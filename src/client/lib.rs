@@ -26,6 +26,8 @@ mod update;
 mod batch;
 mod scan;
 mod changes;
+mod inspection;
+mod lease_clock;
 mod lock;
 #[cfg(test)]
 mod tests;

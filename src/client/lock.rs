@@ -10,10 +10,11 @@ use sloop_wire::message::{ServerError, WriteResult};
 use sloop_wire::types::Key;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{sleep, timeout};
 
 use super::client::Client;
 use super::error::{Error, Result};
+use super::lease_clock::LeaseTime;
 use super::operation::Operation;
 use super::writers::Writer;
 
@@ -45,7 +46,7 @@ pub struct Lock {
     key: Key,
     token: u64,
     /// The time until which the lease is certain to last. It never changes once it has passed.
-    held_until: watch::Receiver<Instant>,
+    held_until: watch::Receiver<LeaseTime>,
     /// Dropping this makes the task release the lock.
     stop: oneshot::Sender<()>,
     task: JoinHandle<Result<()>>,
@@ -117,11 +118,11 @@ impl Lock {
 
     /// Returns whether the lease is certain to be valid. Once it is false, it stays false.
     ///
-    /// The lease counts as lost when 80% of its `ttl` has passed on the local monotonic clock since the last successful
+    /// The lease counts as lost when 80% of its `ttl` has passed, including any suspend, since the last successful
     /// renewal was *sent*, or when a renewal finds that someone else has changed the key.
     pub fn is_held(&self) -> bool {
         let held_until = self.held_until.borrow();
-        Instant::now() < *held_until
+        !held_until.has_passed()
     }
 
     /// Completes when [`Lock::is_held`] becomes false, even if no node is reachable. Cancel-safe.
@@ -130,7 +131,7 @@ impl Lock {
         while self.is_held() {
             let held_until = *changes.borrow_and_update();
             tokio::select! {
-                () = sleep_until(held_until) => {}
+                () = held_until.wait() => {}
                 Ok(()) = changes.changed() => {}
             }
         }
@@ -166,7 +167,7 @@ struct Holder {
     /// the outcome of the attempt is unknown.
     revision: Option<u64>,
     /// When the write that started the current lease was sent.
-    leased_at: Instant,
+    leased_at: LeaseTime,
     /// The error that keeps this waiter from the lock, unless another holder does.
     outage: Option<Error>,
 }
@@ -189,7 +190,7 @@ impl Holder {
             writer,
             value: String::new(),
             revision: None,
-            leased_at: Instant::now(),
+            leased_at: LeaseTime::now(),
             outage: None,
         })
     }
@@ -199,7 +200,7 @@ impl Holder {
         let key = self.key.clone();
         let (stop, stopped) = oneshot::channel();
         let (report, acquired) = oneshot::channel();
-        let (lease, held_until) = watch::channel(Instant::now());
+        let (lease, held_until) = watch::channel(LeaseTime::now());
         let task = tokio::spawn(async move {
             let hold = async {
                 let token = self.acquire(waits).await;
@@ -271,7 +272,7 @@ impl Holder {
         }
         let Some(token) = self.put_if_absent(waits).await? else { return Ok(None) };
         // The lease has started at an unknown point of the wait.
-        let is_held = self.leased_at.elapsed() < self.renewal_interval() || self.renew().await?;
+        let is_held = !self.renew_at().has_passed() || self.renew().await?;
         Ok(is_held.then_some(token))
     }
 
@@ -280,7 +281,7 @@ impl Holder {
         let id = self.client.shared.ids.next();
         self.value = format!("host={} pid={} id={}", *HOST, std::process::id(), id.as_bytes().escape_ascii());
         self.revision = Some(NO_REVISION);
-        self.leased_at = Instant::now();
+        self.leased_at = LeaseTime::now();
         let put = if waits { self.put().if_absent().wait().deadline(MAX_TIMEOUT) } else { self.put().if_absent() };
         self.revision = match put.send_as(&self.writer).await {
             Ok(written) => Some(written.revision()),
@@ -305,26 +306,31 @@ impl Holder {
     }
 
     /// Renews the lease and publishes its end, until it is lost.
-    async fn keep(&mut self, lease: &watch::Sender<Instant>) {
+    async fn keep(&mut self, lease: &watch::Sender<LeaseTime>) {
         loop {
-            sleep_until(self.leased_at + self.renewal_interval()).await;
-            let held_until = match timeout_at(self.held_until(), self.renew()).await {
-                Ok(Ok(true)) => self.held_until(),
-                Ok(Err(_)) if Instant::now() < self.held_until() => {
+            self.renew_at().wait().await;
+            let renewed = tokio::select! {
+                biased;
+                () = self.held_until().wait() => Ok(false),
+                renewed = self.renew() => renewed,
+            };
+            let held_until = match renewed {
+                Ok(true) => self.held_until(),
+                Err(_) if !self.held_until().has_passed() => {
                     sleep(RETRY_DELAY).await;
                     continue;
                 }
-                _ => Instant::now(),
+                _ => LeaseTime::now(),
             };
             // The clock is read under the channel's lock, so that nobody sees a lost lease come back.
             let is_in_time = lease.send_if_modified(|current| {
-                let is_in_time = Instant::now() < *current;
+                let is_in_time = !current.has_passed();
                 if is_in_time {
                     *current = held_until;
                 }
                 is_in_time
             });
-            if !is_in_time || held_until <= Instant::now() {
+            if !is_in_time || held_until.has_passed() {
                 return;
             }
         }
@@ -333,7 +339,7 @@ impl Holder {
     /// Starts a new lease. Returns false if the key no longer has this holder's value.
     async fn renew(&mut self) -> Result<bool> {
         while let Some(revision) = self.revision {
-            let sent_at = Instant::now();
+            let sent_at = LeaseTime::now();
             match self.put().if_revision(revision).send_as(&self.writer).await {
                 Ok(written) => {
                     self.revision = Some(written.revision());
@@ -359,7 +365,7 @@ impl Holder {
                 Ok(_) => None,
                 Err(Error::Server(ServerError::PreconditionFailed { .. })) => match self.read_revision().await? {
                     // The lease cannot have expired, so another client has changed the key since the last renewal.
-                    None if revision != NO_REVISION && Instant::now() < self.held_until() => {
+                    None if revision != NO_REVISION && !self.held_until().has_passed() => {
                         return Err(Error::LockLost { key: self.key.clone() });
                     }
                     revision => revision,
@@ -381,12 +387,12 @@ impl Holder {
         self.client.put(&self.key, self.value.as_bytes().to_vec()).ttl(self.ttl)
     }
 
-    fn renewal_interval(&self) -> Duration {
-        self.ttl / 4
+    fn renew_at(&self) -> LeaseTime {
+        self.leased_at.after(self.ttl / 4)
     }
 
     /// Returns when the lease counts as lost. The rest of it allows for clock errors, and for the holder to stop.
-    fn held_until(&self) -> Instant {
-        self.leased_at + self.ttl / 5 * 4
+    fn held_until(&self) -> LeaseTime {
+        self.leased_at.after(self.ttl / 5 * 4)
     }
 }

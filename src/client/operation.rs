@@ -12,6 +12,7 @@ use sloop_wire::types::{Key, OperationId, Value, WallTime};
 
 use super::client::Client;
 use super::error::{Error, Result};
+use super::inspection::Inspection;
 use super::writers::Writer;
 
 /// A request for one key. Nothing is sent until it is awaited. A get returns an [`Entry`], a put, patch or delete a
@@ -53,6 +54,7 @@ pub struct Operation<T> {
 pub struct Entry {
     key: Key,
     pub(super) result: ReadResult,
+    pub(super) inspection: Inspection,
 }
 
 /// The result of an operation that writes, and so can have an expiry and an operation ID. This trait is sealed.
@@ -170,12 +172,13 @@ impl Entry {
     /// Wraps the reply to a read of `key`.
     #[doc(hidden)]
     pub fn new(key: Key, result: ReadResult) -> Entry {
-        Entry { key, result }
+        Entry { key, result, inspection: Inspection::default() }
     }
 
     /// Returns the reply as the node has sent it.
     #[doc(hidden)]
     pub fn reply(&self) -> &ReadResult {
+        self.inspection.on_all_values();
         &self.result
     }
 
@@ -209,6 +212,7 @@ impl Entry {
     /// [`Error::Siblings`] if concurrent writes have left several values, so that none is ignored by accident. Resolve
     /// them with [`Entry::merged`] or [`Entry::latest`]. A linearizable key never has siblings.
     pub fn value(&self) -> Result<Option<&Bytes>> {
+        self.inspection.on_one_value();
         match self.result.opaque_values().count() {
             0 | 1 => Ok(self.latest().map(|only| only.value.bytes())),
             count => Err(Error::Siblings { key: self.key.clone(), count }),
@@ -217,6 +221,7 @@ impl Entry {
 
     /// Returns all live siblings. There is more than one if the key was written concurrently, or has fields.
     pub fn siblings(&self) -> &[Sibling] {
+        self.inspection.on_all_values();
         &self.result.siblings
     }
 
@@ -228,6 +233,7 @@ impl Entry {
     /// Returns the sibling with the latest timestamp. The other siblings are just as valid, so merge them before
     /// writing a value back. Fields are left out.
     pub fn latest(&self) -> Option<&Sibling> {
+        self.inspection.on_one_value();
         self.result.opaque_values().max_by_key(|sibling| (sibling.written_at, sibling.dot))
     }
 
@@ -235,7 +241,7 @@ impl Entry {
     /// [`Operation::expires_at`] to replace the siblings without changing the key's expiry.
     pub fn expires_at(&self) -> Option<SystemTime> {
         let mut last = None;
-        for sibling in self.siblings() {
+        for sibling in &self.result.siblings {
             last = last.max(Some(sibling.expires_at?));
         }
         SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(last?.0))
@@ -380,7 +386,9 @@ impl<T: Written> Operation<T> {
     /// even from another process. Nodes remember an ID for up to ten minutes after the value that it wrote is replaced.
     /// By default the client generates a unique ID for each write.
     ///
-    /// The ID for a linearizable key must be an [`OperationNumber`](crate::OperationNumber).
+    /// Any unique text will do, such as a UUID. A linearizable key remembers 4,096 such IDs for ten minutes each, and
+    /// rejects more as overloaded. A UUIDv7 or an [`OperationNumber`](crate::OperationNumber) has no such limit.
+    /// Pass a UUID as text, because 16 random bytes can look like an `OperationNumber`.
     pub fn operation_id(self, id: OperationId) -> Operation<T> {
         self.with_request(|request| {
             if let Some(operation) = request.operation_mut() {

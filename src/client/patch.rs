@@ -99,7 +99,11 @@ impl Entry {
 
     /// Returns the count of each counter field.
     pub fn counters(&self) -> BTreeMap<&str, i64> {
-        self.siblings().iter().filter_map(|sibling| Some((&*sibling.field.as_ref()?.name, sibling.count()?))).collect()
+        self.result
+            .siblings
+            .iter()
+            .filter_map(|sibling| Some((&*sibling.field.as_ref()?.name, sibling.count()?)))
+            .collect()
     }
 
     /// Returns when the fields and counters expire, or `None` if no patch has given the key a time to live. It outlasts

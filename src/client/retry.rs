@@ -444,6 +444,7 @@ fn kind(request: &ClientRequest) -> &'static str {
         ClientRequest::Batch(_) => "batch",
         ClientRequest::Ping => "ping",
         ClientRequest::Info => "info",
+        ClientRequest::AnnounceDelete { .. } => "announce_delete",
         ClientRequest::Ring { .. } => "ring",
     }
 }

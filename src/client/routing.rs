@@ -186,6 +186,7 @@ impl RoutingTable {
             ClientRequest::Single(Request::Siblings(_))
             | ClientRequest::Ping
             | ClientRequest::Info
+            | ClientRequest::AnnounceDelete { .. }
             | ClientRequest::Ring { .. } => return None,
             ClientRequest::Single(request) => request,
             ClientRequest::Batch(requests) => requests.first()?,

@@ -10,6 +10,7 @@ use tokio::time::sleep;
 
 use super::client::Client;
 use super::error::{Error, Result};
+use super::inspection::Inspection;
 use super::operation::{Entry, Operation};
 
 /// Backoff after an update of a linearizable key has lost to another write.
@@ -137,7 +138,8 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the read or the write fails; see [`Operation`]. [`Error::Undecodable`] if `change` returns a value for
-    /// a key that has fields, which it would replace.
+    /// a key that has fields, which it would replace. [`Error::Siblings`] if the key has different values, and `change`
+    /// has read [`Entry::latest`] or [`Entry::value`] but not [`Entry::siblings`], so that the others would be lost.
     pub async fn update(
         &self,
         key: impl AsRef<[u8]>,
@@ -196,9 +198,13 @@ impl Operation<Entry> {
         let quorum = if quorum == LOCAL_QUORUM { quorum } else { 0 };
         let mut conflicts = 0_u32;
         loop {
-            let entry = self.clone().await?;
+            let mut entry = self.clone().await?;
+            entry.inspection = Inspection::start(&entry.result);
             let put = |value| self.client.put(&key, value);
             let action = change(&entry)?;
+            if action != Change::Keep && entry.inspection.has_missed_values() {
+                return Err(Error::Siblings { key, count: entry.result.opaque_values().count() }.into());
+            }
             if let Change::Put(_) | Change::PutWithTtl(..) = action {
                 entry.check_no_fields()?;
             }

@@ -7,7 +7,6 @@ use rustix::io::Errno;
 use sloop_store::DiskError;
 use sloop_store::keyspace::KeyspaceError;
 use sloop_wire::DecodeError;
-use sloop_wire::types::Key;
 
 use super::{Shortage, max_open_files};
 
@@ -58,13 +57,12 @@ pub enum LsmError {
     },
     /// A key's stored versions cannot be decoded.
     #[error(
-        "{path}: the stored versions of the key {key} cannot be decoded: {cause}. Delete the key or write it again"
+        "{path}: the stored versions of a key cannot be decoded: {cause}. Delete the key or write it again; the node \
+         names it at log_level debug"
     )]
     Undecodable {
         /// The directory of the LSM tree.
         path: PathBuf,
-        /// The key.
-        key: Box<Key>,
         /// The decoding error.
         cause: DecodeError,
     },

@@ -186,7 +186,8 @@ impl Tree {
     }
 
     pub(super) fn undecodable(&self, key: &Key, cause: DecodeError) -> LsmError {
-        LsmError::Undecodable { path: self.lsm.path.to_path_buf(), key: Box::new(key.clone()), cause }
+        tracing::debug!(%key, "the stored versions of this key cannot be decoded");
+        LsmError::Undecodable { path: self.lsm.path.to_path_buf(), cause }
     }
 
     pub(super) fn error(&self, operation: &'static str, cause: fjall::Error) -> LsmError {

@@ -75,16 +75,21 @@ pub struct PartitionKey {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyspaceError {
     /// The key has an unknown format.
-    #[error("the store holds an unknown key: \"{}\"", .0.escape_ascii())]
+    #[error("the store holds an unknown key: {}", describe_key(.0))]
     Key(Vec<u8>),
     /// The value cannot be decoded.
-    #[error("the store holds a value that cannot be decoded, under \"{}\": {cause}", .key.escape_ascii())]
+    #[error("the store holds a value that cannot be decoded, under the key {}: {cause}", describe_key(.key))]
     Value {
         /// The entry's key.
         key: Vec<u8>,
         /// The decoding error.
         cause: DecodeError,
     },
+}
+
+/// Describes a key of the LSM tree by its first three bytes and its length. The rest may be a client's secret.
+fn describe_key(key: &[u8]) -> String {
+    format!("\"{}\"... ({} bytes)", key[..key.len().min(3)].escape_ascii(), key.len())
 }
 
 impl PartitionKey {

@@ -2,6 +2,7 @@
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use argh::FromArgs;
 use base64::Engine as _;
@@ -18,6 +19,9 @@ use crate::command::{CliError, confirm};
 use crate::format::{BASE64, context, key, key_fields, merge_json, parse_prefix_option, quorum_fields};
 use crate::options;
 use crate::terminal::escape;
+
+/// How long a put waits for all replicas to say whether its key has expired.
+const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Number of keys that are read and deleted concurrently.
 const DELETE_BATCH_KEYS: usize = 64;
@@ -84,12 +88,26 @@ impl Put {
                 let entry = client.get(&key).await.map_err(|error| CliError::from(error).with_hint(advice))?;
                 if let Some(expires_at) = entry.expires_at() {
                     put = put.expires_at(expires_at);
+                } else if entry.is_absent() && !key.is_linearizable() && has_expired(&client, &key).await {
+                    return Err(CliError::negative(
+                        "the key has expired, so nothing was written: to create it again, pass --ttl, or --ttl never",
+                    ));
                 }
             }
             None => {}
         }
         write(&key, false, put.quorum(self.quorum.unwrap_or(0)), self.json).await
     }
+}
+
+/// Returns whether a replica of an absent key still has a version with an expiry.
+async fn has_expired(client: &Client, key: &Key) -> bool {
+    let lists = match tokio::time::timeout(REPLICA_TIMEOUT, client.replica_states(key)).await {
+        Ok(Ok(states)) => states.into_iter().map(|state| state.versions).collect(),
+        _ => vec![client.local_versions(key).await],
+    };
+    let mut versions = lists.iter().flatten().flat_map(|list| &list.versions);
+    versions.any(|version| version.field.is_none() && version.expires_at.is_some())
 }
 
 fn value(text: Option<String>, file: Option<&Path>) -> Result<Value, CliError> {
@@ -252,6 +270,7 @@ impl Del {
                 confirm(&format!("This deletes all {found} keys {which}."), false)?;
             }
         }
+        client.announce_delete(&prefix).await?;
         let mut deleted = 0;
         if let Err(error) = self.delete_listed(client, prefix, &mut deleted).await {
             let advice =

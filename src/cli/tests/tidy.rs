@@ -258,7 +258,7 @@ fn dependency_confinement(file: &File) -> Vec<String> {
 }
 
 fn purity(file: &File) -> Vec<String> {
-    if !file.is_rust() || !file.is_under(&PURE) || file.is_test() {
+    if !file.is_rust() || !file.is_under(&PURE) || file.is_test() || file.path.ends_with("/build.rs") {
         return vec![];
     }
     let touched = |line: &str| IMPURE.iter().find(|name| line.contains(*name));

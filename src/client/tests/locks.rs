@@ -3,6 +3,7 @@
 use tokio::time::sleep;
 
 use super::*;
+use crate::lease_clock::SIMULATED_SUSPEND;
 
 const TTL: Duration = Duration::from_millis(400);
 
@@ -146,4 +147,21 @@ async fn wait_that_ends_during_an_outage_fails() {
     let started = Instant::now();
     assert!(client.lock_until("=a", LONG_TTL, sleep(TTL)).await.unwrap_err().is_transient());
     assert!(started.elapsed() >= TTL);
+}
+
+#[tokio::test]
+async fn suspend_counts_against_the_lease() {
+    let (cluster, client) = start_cluster(1, 1, |_| {}).await;
+    let lock = client.lock("=a", LONG_TTL).await.unwrap();
+    cluster.take_received().await;
+    SIMULATED_SUSPEND.set(LONG_TTL / 2);
+    timeout(TIMEOUT, wait_for_request(&cluster)).await.expect("the renewal is due");
+    assert!(lock.is_held());
+
+    let suspend = async {
+        SIMULATED_SUSPEND.set(2 * LONG_TTL);
+        assert!(!lock.is_held());
+    };
+    timeout(TIMEOUT, async { tokio::join!(biased; lock.lost(), suspend) }).await.expect("the holder is told");
+    assert!(matches!(lock.release().await, Err(Error::LockLost { .. })));
 }

@@ -155,3 +155,28 @@ async fn update_does_not_replace_fields() {
     client.update("k", |_| Change::Delete).await.unwrap();
     assert!(client.get("k").await.unwrap().is_absent());
 }
+
+#[tokio::test]
+async fn update_does_not_replace_values_that_it_has_not_looked_at() {
+    let (_node, client) = start_node().await;
+    let append = |entry: &Entry| Change::Put([entry.latest().unwrap().value.as_bytes(), b"!"].concat().into());
+    for value in ["a", "a"] {
+        client.put("k", value).context(WriteMode::Sibling).await.unwrap();
+    }
+    client.update("k", append).await.expect("equal siblings hide nothing");
+    client.put("k", "b").context(WriteMode::Sibling).await.unwrap();
+    let before = client.get("k").await.unwrap();
+
+    let delete_if_empty = |entry: &Entry| match entry.clone().value().unwrap_or_default() {
+        None if entry.expires_at().is_none() && entry.counters().is_empty() => Change::Delete,
+        _ => Change::Keep,
+    };
+    for result in [client.update("k", append).await, client.update("k", delete_if_empty).await] {
+        assert!(matches!(result, Err(Error::Siblings { count: 2, .. })), "{result:?}");
+    }
+    assert_eq!(client.update("k", |entry| entry.latest().map_or(Change::Delete, |_| Change::Keep)).await, Ok(None));
+    assert_eq!(client.get("k").await.unwrap().siblings(), before.siblings());
+
+    client.update("k", |entry| if entry.siblings().len() == 2 { append(entry) } else { Change::Keep }).await.unwrap();
+    assert_eq!(client.get("k").await.unwrap().siblings().len(), 1);
+}

@@ -175,7 +175,7 @@ impl KeyQueues {
     pub(crate) fn tasks(&self, key: &Key) -> usize {
         match self.busy_keys.get(key) {
             Some(BusyKey::Loading(tasks)) => tasks.len(),
-            other => panic!("{key:?} is not being loaded: {other:?}"),
+            _ => panic!("the key is not being loaded"),
         }
     }
 

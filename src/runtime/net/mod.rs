@@ -6,6 +6,7 @@ pub mod poller;
 pub mod stream;
 pub mod client_status;
 pub mod ready_queue;
+pub(crate) mod audit;
 pub mod auth;
 pub mod slots;
 pub mod redis;

@@ -6,8 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::Counter;
+use sloop_wire::error::error_code;
 use sloop_wire::message::Outcome;
+use sloop_wire::ring::Ring;
 use sloop_wire::types::{Instant, Key};
+use tracing::Level;
 
 use super::Worker;
 use super::in_flight::{InFlight, Origin};
@@ -18,13 +21,11 @@ use crate::net::auth::Access;
 /// Maximum number of slow requests that a worker logs per minute.
 const MAX_LINES: usize = 12;
 
-/// Keys are truncated to this length in the log.
-const MAX_LOGGED_KEY_BYTES: usize = 64;
-
 /// The counters and the rate limit of one worker.
 #[derive(Debug)]
 pub(super) struct RequestLog {
     pub(super) threshold: Option<Duration>,
+    ring: Ring,
     counters: BTreeMap<String, Counter>,
     /// The token and the counter of the previous request, which usually save the lookup.
     latest: Option<(Arc<Access>, Counter)>,
@@ -60,8 +61,14 @@ impl Worker {
 }
 
 impl RequestLog {
-    pub(super) fn new() -> RequestLog {
-        RequestLog { threshold: None, counters: BTreeMap::new(), latest: None, limit: LogLimit::per_minute(MAX_LINES) }
+    pub(super) fn new(ring: Ring) -> RequestLog {
+        RequestLog {
+            threshold: None,
+            ring,
+            counters: BTreeMap::new(),
+            latest: None,
+            limit: LogLimit::per_minute(MAX_LINES),
+        }
     }
 
     #[inline]
@@ -83,7 +90,7 @@ impl RequestLog {
             && !request.may_wait
             && let Some(suppressed) = self.limit.admit((client.address.ip(), request.kind, request.key.clone()))
         {
-            log(client, request, outcome, latency, suppressed);
+            log(self.ring, client, request, outcome, latency, suppressed);
         }
     }
 
@@ -98,20 +105,26 @@ impl RequestLog {
     }
 }
 
+/// Logs a slow request. A key may be a secret, such as a session id, so only the debug level reveals it.
 #[cold]
-fn log(client: &Client, request: &InFlight, outcome: &Outcome, latency: Duration, suppressed: u64) {
-    let key = request.key.as_ref().map(|key| match key.as_bytes().split_at_checked(MAX_LOGGED_KEY_BYTES) {
-        Some((start, [_, ..])) => format!("\"{}\"...", start.escape_ascii()),
-        _ => key.to_string(),
+fn log(ring: Ring, client: &Client, request: &InFlight, outcome: &Outcome, latency: Duration, suppressed: u64) {
+    let is_debug = tracing::enabled!(Level::DEBUG);
+    let key = request.key.as_ref();
+    let error = outcome.as_ref().err().map(|error| match error_code(error) {
+        // The message for an invalid request may quote it.
+        code @ ..100 if !is_debug => format!("code {code}"),
+        _ => error.to_string(),
     });
     tracing::warn!(
         kind = request.kind.name(),
-        key = key.map(tracing::field::display),
+        partition = key.map(|key| ring.partition(key).0),
+        key_bytes = key.map(|key| key.as_bytes().len()),
+        key = if is_debug { key.map(tracing::field::display) } else { None },
         protocol = client.protocol,
         token = client.access.map(|access| access.name()),
         from = %client.address,
         latency_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX),
-        error = outcome.as_ref().err().map(ToString::to_string),
+        error,
         suppressed,
         "slow request"
     );

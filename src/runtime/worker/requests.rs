@@ -24,6 +24,7 @@ use super::in_flight::{InFlight, Origin};
 use super::mailbox::WorkerMessage;
 use super::{Phase, Worker};
 use crate::metrics::worker::{DeadlineClass, OperationKind};
+use crate::net::audit::log_bulk_delete;
 use crate::net::batch;
 use crate::net::batch::Batch;
 use crate::net::inbound::{Connection, ReceivedRequest, RequestTag};
@@ -52,6 +53,14 @@ impl Worker {
                 }
             }
             ReceivedRequest::Binary(tag, ClientRequest::Ping) => self.send(connection, tag, &ClientResponse::Pong),
+            ReceivedRequest::Binary(tag, ClientRequest::AnnounceDelete { prefix_bytes }) => {
+                let (command, scope) = match prefix_bytes {
+                    0 => ("del --all", "all keys".to_owned()),
+                    _ => ("del --prefix", format!("a prefix of {prefix_bytes} bytes")),
+                };
+                log_bulk_delete(command, &scope, connection.access().as_deref(), connection.peer);
+                self.send(connection, tag, &ClientResponse::Pong);
+            }
             ReceivedRequest::Binary(tag, ClientRequest::Info) => {
                 let uptime_ms = self.now.instant.0 / 1_000;
                 let time_ms = self.parts.driver.shard.view().clock.time_at(self.now).0;

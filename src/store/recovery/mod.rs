@@ -34,7 +34,7 @@ pub enum RecoveryError {
     Unknown(#[from] ReplayError),
     /// A delta record applies to versions that the key does not have, which means that the LSM tree has lost durable
     /// data.
-    #[error("log of {log}: the store has lost durable versions of key {key}")]
+    #[error("log of {log}: the store has lost durable versions of a {}-byte key", .key.as_bytes().len())]
     Lost {
         /// The WAL that contains the record.
         log: LogId,
@@ -278,7 +278,7 @@ mod tests {
         assert_eq!(recover_key(&[&first, &sibling], None), Ok((Some(versions_of(&sibling)), 0)));
         assert_eq!(recover_key(&[&sibling], Some(&versions_of(&first))), Ok((Some(versions_of(&sibling)), 1)));
         let error = recover_key(&[&sibling], None).unwrap_err().to_string();
-        assert_eq!(error, format!("log of {}: the store has lost durable versions of key \"a\"", log_id(1)));
+        assert_eq!(error, format!("log of {}: the store has lost durable versions of a 1-byte key", log_id(1)));
     }
 
     #[test]

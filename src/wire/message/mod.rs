@@ -41,6 +41,11 @@ pub enum ClientRequest {
     Ping,
     /// Get the node's name, version and cores. Answered by [`ClientResponse::Info`].
     Info,
+    /// Have the node log that this client is deleting all keys with a prefix. Answered by [`ClientResponse::Pong`].
+    AnnounceDelete {
+        /// The length of the prefix, which may itself be a secret. 0 stands for all keys.
+        prefix_bytes: u16,
+    },
     /// Get the replicas of all partitions. Answered by [`ClientResponse::Ring`].
     Ring {
         /// The layout that the client has cached. The default, number 0, means none.
@@ -623,7 +628,10 @@ impl ClientRequest {
         match self {
             ClientRequest::Single(request) => std::slice::from_ref(request),
             ClientRequest::Batch(requests) => requests,
-            ClientRequest::Ping | ClientRequest::Info | ClientRequest::Ring { .. } => &[],
+            ClientRequest::Ping
+            | ClientRequest::Info
+            | ClientRequest::AnnounceDelete { .. }
+            | ClientRequest::Ring { .. } => &[],
         }
     }
 

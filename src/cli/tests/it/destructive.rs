@@ -10,7 +10,8 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use crate::command::{Run, sloop};
-use crate::harness::{NodeBuilder, SLOOP, TestNode};
+use crate::harness::{NodeBuilder, SLOOP, TestNode, eventually};
+use crate::redis::RedisClient;
 
 const DUMP_HEADER: &str = "{\"sloop\":\"dump\",\"format\":1}\n";
 
@@ -189,4 +190,51 @@ fn streamed_backup_succeeds_only_if_complete() {
     assert_eq!(shell.values(), ["saved"; 3]);
 
     create().stdout(File::create("/dev/full").unwrap()).run().expect_error(5, "The backup is truncated");
+}
+
+#[test]
+fn bulk_deletes_are_logged_with_their_client() {
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--redis", "127.0.0.1:0"]);
+    node.run(&["del", "--prefix", "session:SECRET", "--yes"]).ok();
+    node.run(&["del", "--all", "--yes"]).ok();
+    RedisClient::connect(node.redis()).check(&[("SELECT 3", "OK"), ("FLUSHDB", "OK"), ("FLUSHALL", "OK")]);
+    let log = node.terminate().stderr;
+    for (command, scope) in [
+        ("del --prefix", "a prefix of 14 bytes"),
+        ("del --all", "all keys"),
+        ("flushdb", "database 3"),
+        ("flushall", "all databases"),
+    ] {
+        let line = format!(r#"requested command="{command}" scope="{scope}" token="anonymous" from=127."#);
+        assert_eq!(log.matches(&line).count(), 1, "{line}: {log}");
+    }
+    assert!(!log.contains("SECRET"), "{log}");
+}
+
+#[test]
+fn benchmarks_write_only_keys_with_their_own_prefix() {
+    let shell = Shell::start();
+    for options in ["--keys 10", "--keys 10 --history h", "--keys 10 --workload sessions", "--workload =add"] {
+        let command = format!("bench --operations 100 --connections 2 {options}");
+        shell.run(0, &Vec::from_iter(command.split(' ')));
+    }
+    shell.run(0, &["del", "--prefix", ".sloop", "--yes"]);
+    shell.run(0, &["del", "--prefix", "=.sloop", "--yes"]);
+    let keys = shell.node.run(&["keys"]).ok();
+    assert_eq!(keys.lines().count(), 3, "{keys}");
+    assert_eq!(shell.values(), ["saved"; 3]);
+}
+
+#[test]
+fn put_with_a_context_does_not_revive_an_expired_key() {
+    let shell = Shell::start();
+    let context = |key| shell.node.run(&["get", key, "--context"]).ok().trim().to_owned();
+    shell.run(0, &["put", "session", "ann", "--ttl", "200ms"]);
+    eventually("the key expires", || shell.node.get("/kv/session").status == 404);
+    let expired = context("session");
+    assert!(shell.run(1, &["put", "session", "bob", "--context", &expired]).contains("has expired"));
+    assert_eq!(shell.node.get("/kv/session").status, 404);
+    shell.run(0, &["put", "session", "bob", "--context", &expired, "--ttl", "never"]);
+    shell.run(0, &["put", "new", "bob", "--context", &context("new")]);
 }

@@ -23,6 +23,7 @@ use super::shared::{Counters, with_scripts};
 use super::steps::{Attempt, Steps, Target};
 use super::watch::Watched;
 use crate::metrics::worker::WorkerMetrics;
+use crate::net::audit::log_bulk_delete;
 use crate::net::auth::{Access, Authenticator, Permission, TokenHash};
 
 /// Maximum size of a MULTI queue, in bytes, while the tenant's input exceeds its share of memory.
@@ -369,7 +370,15 @@ impl Session {
             }
             Command::ListKeys(pattern) => self.list(cx, Goal::Keys, vec![pattern]),
             Command::DbSize(pattern) => self.list(cx, Goal::Count, vec![pattern]),
-            Command::Flush(patterns) => self.list(cx, Goal::Delete, patterns),
+            Command::Flush(patterns) => {
+                let scope = if patterns.len() == 1 {
+                    format!("database {}", self.client.db.number())
+                } else {
+                    "all databases".into()
+                };
+                log_bulk_delete(id.name(), &scope, cx.access, self.peer);
+                self.list(cx, Goal::Delete, patterns);
+            }
             Command::Multi if self.multi.is_some() => return Err(Error::NESTED_MULTI),
             Command::Multi => {
                 let mut multi = Multi { started_at: cx.now, db: self.client.db, ..Multi::default() };

@@ -91,7 +91,7 @@ fn linearizable_workloads_apply_every_write() {
     assert_eq!(run(&["=get", "--preload"])["hits"], 200);
     assert_eq!(run(&["=cas"])["latencies"]["compare-and-set"]["count"], 200);
     run(&["=add"]);
-    assert_eq!(node.command(&["get", "=add000000000000"]).run().expect_code(0).stdout.trim(), "200");
+    assert_eq!(node.command(&["get", "=.sloop:a0000000"]).run().expect_code(0).stdout.trim(), "200");
 }
 
 /// Checks a history with `sloop check`.

@@ -2,20 +2,21 @@
 //!
 //! The client groups the keys by replica and core, and splits each group into frames that a node accepts. If a key
 //! fails only because it was part of a batch (the node is overloaded, the batch arrived too late or the response is too
-//! large), the client retries it on its own. Linearizable keys are always sent on their own, several at a time.
+//! large), or a write misses its quorum, the client retries it on its own. Linearizable keys are always sent on their own, several at a time.
 
 use std::collections::BTreeMap;
 use std::iter::zip;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use sloop_wire::limits::MAX_BATCH_KEYS;
 use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Reply, Request, ServerError, WriteResult};
 use sloop_wire::request::{AGE_BYTES, MAX_BATCH_BYTES, SEND_TIME_BYTES, request_bytes};
 use tokio::task::JoinSet;
 
 use super::client::Client;
-use super::error::{Error, Result};
+use super::error::{Error, Result, is_quorum_error};
 use super::operation::{Entry, Operation};
 use super::patch::Patch;
 use super::retry::{Attempts, into_reply};
@@ -135,11 +136,7 @@ impl Client {
         for batch in split_into_batches(requests) {
             let mut attempts = Attempts::default();
             match self.request_batch(batch.clone(), &mut attempts).await {
-                Ok(outcomes) => {
-                    for (request, outcome) in batch.into_iter().zip(outcomes) {
-                        replies.push(self.retry_individually(request, outcome, &attempts).await);
-                    }
-                }
+                Ok(outcomes) => replies.extend(self.retry_failed(batch, outcomes, &attempts).await),
                 Err(error) => replies.extend(batch.iter().map(|_| Err(error.clone()))),
             }
         }
@@ -148,11 +145,39 @@ impl Client {
 
     async fn request_batch(&self, batch: Vec<Request>, attempts: &mut Attempts) -> Result<Vec<Outcome>> {
         let count = batch.len();
-        match self.execute_after(&ClientRequest::Batch(batch), attempts).await? {
+        match self.execute_after(&ClientRequest::Batch(batch), attempts, None).await? {
             ClientResponse::Batch(outcomes) if outcomes.len() == count => Ok(outcomes),
             ClientResponse::Single(Err(error)) => Err(error.into()),
             other => Err(Error::unexpected("a batch", &other)),
         }
+    }
+
+    /// Returns the replies to a batch after retries. The writes that have missed their quorum are retried concurrently,
+    /// since each may have to try several nodes. The other requests take turns, which spares an overloaded node.
+    async fn retry_failed(
+        &self,
+        batch: Vec<Request>,
+        outcomes: Vec<Outcome>,
+        attempts: &Attempts,
+    ) -> Vec<Result<Reply>> {
+        let mut replies = Vec::with_capacity(batch.len());
+        let mut missed = Vec::new();
+        for (index, (request, outcome)) in zip(batch, outcomes).enumerate() {
+            match outcome {
+                Err(error) if request.is_write() && is_quorum_error(&error) => {
+                    replies.push(Err(error.clone().into()));
+                    missed.push(async move {
+                        let request = ClientRequest::Single(request);
+                        (index, into_reply(self.execute_after(&request, &mut attempts.clone(), Some(error)).await))
+                    });
+                }
+                outcome => replies.push(self.retry_individually(request, outcome, attempts).await),
+            }
+        }
+        for (index, reply) in join_all(missed).await {
+            replies[index] = reply;
+        }
+        replies
     }
 
     /// Retries a request individually if it failed only because it was part of a batch.
@@ -162,7 +187,7 @@ impl Client {
             Err(ServerError::ReplyTooLarge { .. }) if !request.is_write() => {}
             outcome => return outcome.map_err(|error| attempts.write_error(error.into())),
         }
-        into_reply(self.execute_after(&ClientRequest::Single(request), &mut attempts.clone()).await)
+        into_reply(self.execute_after(&ClientRequest::Single(request), &mut attempts.clone(), None).await)
     }
 }
 

@@ -16,7 +16,7 @@ use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::{
     ConnectionKind, Features, Handshake, MAX_HANDSHAKE_REPLY_BYTES, SUPPORTED_VERSIONS, Welcome, decode_handshake_reply,
 };
-use sloop_wire::message::{ClientRequest, ClientResponse, PatchTtl, Put, Request, ServerError, WriteMode};
+use sloop_wire::message::{ClientRequest, ClientResponse, Patch, PatchTtl, Put, Request, ServerError, WriteMode};
 use sloop_wire::timeouts::{BYPASS_DELAY, MAX_SILENCE, PING_INTERVAL};
 use sloop_wire::transfer::{is_progress, partial_frame};
 use sloop_wire::types::{ClusterId, CoreId, Instant as Micros, Key, NodeId};
@@ -47,6 +47,9 @@ const MAX_WRITE_BUFFER_BYTES: usize = 256 * 1024;
 /// How long past a request's deadline the client waits for the response before it closes the connection.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
+/// How long a silent node has to answer a ping while it holds a patch, which cannot be sent to another node.
+const PATCH_PING_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Interval between measurements of the round-trip time on a connection that is in use, once they agree.
 const SETTLED_SAMPLE_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -67,6 +70,7 @@ pub(super) struct QueuedRequest {
 /// The part of a connection's state that is shared with the routing table.
 #[derive(Debug, Default)]
 pub(super) struct SharedConnectionState {
+    pub node: Option<NodeId>,
     /// The node's index in [`ClientConfig::nodes`], if it is a seed node.
     pub seed_index: Option<usize>,
     /// The address at which the client reached the node.
@@ -76,6 +80,10 @@ pub(super) struct SharedConnectionState {
     /// The round-trip time in milliseconds, which is 0 within one site.
     pub rtt_ms: AtomicU32,
     pub clock: Arc<TransferClock>,
+    /// Whether the node has [`Features::LOOKUP`].
+    pub has_lookup: bool,
+    /// Whether the other side has ended the connection, which did not merely fall silent.
+    pub is_closed_by_node: AtomicBool,
 }
 
 /// Measures a connection's round-trip time: first from the TCP handshake, and then from pings that precede requests.
@@ -133,6 +141,7 @@ struct PendingRequest {
     /// `None` for a ping, and for a request that has failed over.
     responder: Option<oneshot::Sender<Result<ClientResponse>>>,
     needs_proposer: bool,
+    is_patch: bool,
     /// Whether the request waits for a key to become absent, so that a healthy node may not respond for a long time.
     is_waiting: bool,
 }
@@ -251,7 +260,14 @@ async fn connect_to_resolved(
     let (stream, welcome, read_buffer, connect_time) = outcome??;
     debug!(node = address, name = welcome.node, core = welcome.core.0, "connected");
     let (reader, writer) = stream.into_split();
-    let remote = Arc::new(SharedConnectionState { seed_index, address, ..SharedConnectionState::default() });
+    let has_lookup = welcome.features.contains(Features::LOOKUP);
+    let remote = Arc::new(SharedConnectionState {
+        node: Some(NodeId::from_name(&welcome.node)),
+        seed_index,
+        address,
+        has_lookup,
+        ..SharedConnectionState::default()
+    });
     let now = Instant::now();
     let mut rtt = RttSampler { estimator: RttEstimator::default(), opened_at: now, sampled_at: now, ping: None };
     rtt.record(connect_time, &remote);
@@ -343,7 +359,8 @@ impl Connection {
         let Err(error) = self.event_loop(&mut requests, &suspicion).await else { return false };
         let was_idle = self.pending.is_empty() && error.kind() == io::ErrorKind::UnexpectedEof;
         let reason = error.to_string();
-        if was_idle {
+        self.remote.is_closed_by_node.store(error.kind() != io::ErrorKind::TimedOut, Ordering::Relaxed);
+        if was_idle || (self.is_draining && self.pending.is_empty()) {
             debug!(node = self.remote.address, "the node closed an idle connection");
         } else {
             warn!(node = self.remote.address, %error, in_flight = self.pending.len(), "connection lost");
@@ -438,6 +455,10 @@ impl Connection {
         {
             return drop(responder.send(Err(ServerError::NotFinalized { needed: 4, active: 3 }.into())));
         }
+        if !self.remote.has_lookup && matches!(request.requests(), [Request::Patch(Patch { is_lookup: true, .. }), ..])
+        {
+            return drop(responder.send(Err(ServerError::NotFinalized { needed: 5, active: 4 }.into())));
+        }
         let now = self.now();
         if self.pending.is_empty() {
             self.received_at = now;
@@ -450,6 +471,7 @@ impl Connection {
                     timeout_at: now + timeout + RESPONSE_GRACE_PERIOD,
                     responder: Some(responder),
                     needs_proposer: needs_proposer(&request),
+                    is_patch: matches!(request.requests(), [Request::Patch(_), ..]),
                     is_waiting: matches!(
                         request.requests(),
                         [Request::Put(Put { mode: WriteMode::WaitUntilAbsent, .. })]
@@ -476,7 +498,7 @@ impl Connection {
             self.remote.clock.on_response(id);
             if let ClientResponse::Single(Err(error)) = &response {
                 self.is_draining |= *error == ServerError::ShuttingDown;
-                if id == CorrelationId::NONE {
+                if id == CorrelationId::NONE && *error != ServerError::ShuttingDown {
                     return Err(io::Error::other(error.clone()));
                 }
             }
@@ -532,13 +554,23 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends a ping that the node must answer within [`MAX_SILENCE`]. Does nothing if the connection is at capacity.
+    /// Sends a ping that the node must answer in time. Does nothing if the connection is at capacity.
     fn ping(&mut self) {
         if self.has_capacity() {
             let id = self.write_ping();
-            let timeout_at = self.now() + MAX_SILENCE + self.rtt.network_time();
-            self.pending
-                .insert(id, PendingRequest { timeout_at, responder: None, needs_proposer: false, is_waiting: false });
+            let has_patch = self.pending.values().any(|pending| pending.is_patch);
+            let timeout = if has_patch { PATCH_PING_TIMEOUT } else { MAX_SILENCE };
+            let timeout_at = self.now() + timeout + self.rtt.network_time();
+            self.pending.insert(
+                id,
+                PendingRequest {
+                    timeout_at,
+                    responder: None,
+                    needs_proposer: false,
+                    is_patch: false,
+                    is_waiting: false,
+                },
+            );
         }
     }
 

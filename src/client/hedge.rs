@@ -251,7 +251,7 @@ impl HedgeState {
             // These take longer than a get, so only an unresponsive node is bypassed.
             ClientRequest::Single(Request::Changes(_)) => Some(network_time + BYPASS_DELAY),
             ClientRequest::Batch(_) if !request.is_write() => Some(network_time + BYPASS_DELAY),
-            // A second attempt could count an add twice, or bring a removed field back.
+            // A patch runs at most once.
             ClientRequest::Single(Request::Patch(_)) => None,
             ClientRequest::Single(request) if request.operation().is_some() => {
                 let is_large = request.value_bytes() > LARGE_FRAME_BYTES;

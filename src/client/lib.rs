@@ -20,6 +20,7 @@ mod client;
 #[expect(clippy::disallowed_types, reason = "shared between threads, and nothing blocks while the lock is held")]
 mod hedge;
 mod retry;
+mod search;
 mod operation;
 mod patch;
 mod update;

@@ -18,6 +18,7 @@ use super::connection::{Connection, MAX_QUEUED_REQUESTS, QueuedRequest, SharedCo
 use super::error::{Error, Result};
 use super::ring::{Target, Topology, is_unroutable};
 use super::routing::{ConnectionHandle, PoolCommand, RoutingTable};
+use super::search::{DIAL_WAIT, REDIAL_WAIT, Search};
 
 /// Maximum number of connections per client, enough for every core of a medium-sized cluster. Beyond it, requests for
 /// other cores share the open connections.
@@ -37,6 +38,7 @@ enum TaskResult {
     Closed { target: Target, remote: Arc<SharedConnectionState>, is_lost: bool },
     Connected { to: Target, is_any_core: bool, connection: Result<Connection> },
     Discovered(Result<Connection>),
+    Seed(Result<Connection>),
     Ring(Option<RingMap>),
 }
 
@@ -55,6 +57,12 @@ pub(super) struct Pool {
     /// Requests that are waiting for any connection to open.
     waiting_requests: Vec<oneshot::Sender<Result<ConnectionHandle>>>,
     is_discovering: bool,
+    searches: Vec<Search>,
+    /// Until this time, searches wait for the connections that are being opened.
+    searches_wait_until: Instant,
+    /// When a search has last connected to the seed nodes, and how many of those attempts are still running.
+    seeds_dialed_at: Option<Instant>,
+    dialing_seeds: usize,
     /// The node of the first connection, whose region becomes the client's.
     first_node: NodeId,
     /// Index of the seed node at which the next discovery starts.
@@ -88,6 +96,10 @@ impl Pool {
             full_nodes: BTreeMap::new(),
             waiting_requests: Vec::new(),
             is_discovering: false,
+            searches: Vec::new(),
+            searches_wait_until: now,
+            seeds_dialed_at: None,
+            dialing_seeds: 0,
             first_node: first.target().node,
             next_seed: 0,
             next_refresh: now,
@@ -104,7 +116,10 @@ impl Pool {
     /// Runs until the last clone of the client is dropped, which closes all connections.
     pub(super) async fn run(mut self) {
         loop {
-            let next = self.table.backoff_until.values().copied().fold(self.next_refresh, Instant::min);
+            let mut next = self.table.backoff_until.values().copied().fold(self.next_refresh, Instant::min);
+            if self.advance_searches() {
+                next = next.min(self.searches_wait_until);
+            }
             tokio::select! {
                 command = self.commands.recv(), if self.waiting_requests.len() < MAX_QUEUED_REQUESTS => match command {
                     Some(command) => self.on_command(command),
@@ -123,6 +138,12 @@ impl Pool {
             PoolCommand::Connect(to) => self.open(to),
             PoolCommand::RefreshRing => self.schedule_refresh(),
             PoolCommand::FailOver(node) => self.fail_over(node),
+            PoolCommand::Search(search) => self.searches.push(search),
+            PoolCommand::Prefer(node) => {
+                let target = self.table.connections.keys().find(|target| target.node == node);
+                self.table.default_target = target.copied().or(self.table.default_target);
+                self.publish();
+            }
             PoolCommand::ConnectAny(responder) => {
                 self.waiting_requests.push(responder);
                 self.dispatch_waiting();
@@ -145,6 +166,49 @@ impl Pool {
         self.next_seed = index.map_or(self.next_seed, |index| index + 1);
         self.table.default_target = None;
         self.discover();
+    }
+
+    /// Opens the connections that the searches need, and ends those that are done. Returns whether any is left.
+    fn advance_searches(&mut self) -> bool {
+        for search in std::mem::take(&mut self.searches) {
+            let Search { key, tried, done } = &search;
+            if done.is_closed() || self.table.untried_replica(key, tried).is_some() {
+                continue;
+            }
+            let replicas = self.table.untried_replicas(key, tried);
+            let has_ring = self.table.topology.is_some();
+            if has_ring && replicas.is_empty() {
+                continue;
+            }
+            for &replica in &replicas {
+                self.open(replica);
+            }
+            self.dial_seeds();
+            let is_dialing = replicas.iter().any(|replica| self.connecting.contains(replica)) || self.dialing_seeds > 0;
+            if (is_dialing || (!has_ring && self.is_refreshing)) && Instant::now() < self.searches_wait_until {
+                self.searches.push(search);
+            }
+        }
+        !self.searches.is_empty()
+    }
+
+    /// Connects to the seed nodes without a connection, unless that was tried recently. They are all that a client
+    /// without a ring knows, and may be reachable where the addresses in the ring are not.
+    fn dial_seeds(&mut self) {
+        let now = Instant::now();
+        if self.seeds_dialed_at.is_some_and(|dialed_at| now < dialed_at + RECONNECT_BACKOFF.max) {
+            return;
+        }
+        let wait = if self.seeds_dialed_at.replace(now).is_some() { REDIAL_WAIT } else { DIAL_WAIT };
+        self.searches_wait_until = self.searches_wait_until.max(now + wait);
+        let room = MAX_CONNECTIONS.saturating_sub(self.table.connections.len() + self.connecting.len());
+        for (index, address) in self.config.nodes.iter().enumerate().take(room) {
+            if self.usable_connections().all(|(_, handle)| handle.remote.address != *address) {
+                let connection = connect_to(&self.config, Some(index), address.clone(), self.config.core);
+                self.tasks.spawn(async move { TaskResult::Seed(connection.await) });
+                self.dialing_seeds += 1;
+            }
+        }
     }
 
     fn on_task_result(&mut self, result: TaskResult) {
@@ -185,6 +249,13 @@ impl Pool {
                     }
                 }
             }
+            TaskResult::Seed(connection) => {
+                self.dialing_seeds -= 1;
+                match connection {
+                    Ok(connection) => self.add_connection(connection),
+                    Err(error) => debug!(%error, "cannot connect"),
+                }
+            }
             TaskResult::Ring(report) => self.on_ring(report),
         }
     }
@@ -223,6 +294,8 @@ impl Pool {
         }
         let Some(address) = self.address(to.node) else { return };
         if self.connecting.insert(to) {
+            let wait = if self.failures.contains_key(&to.node) { REDIAL_WAIT } else { DIAL_WAIT };
+            self.searches_wait_until = self.searches_wait_until.max(Instant::now() + wait);
             let config = self.config.clone();
             self.tasks.spawn(async move {
                 let connection = connect_to(&config, None, address, (!is_any_core).then_some(to.core)).await;

@@ -1,10 +1,13 @@
 //! The life of a request in the client: attempts, retries with exponential backoff, and the timeout. A request is
-//! retried until it succeeds, its deadline passes or another attempt would be unsafe.
+//! retried until it succeeds, its deadline passes or another attempt would be unsafe. [`WriteAttempts`] has the
+//! rules for writes.
 
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use sloop_hedging::attempts::{WriteAttempts, is_ordinary_write};
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, Reply, Request, SendTime, ServerError};
 use sloop_wire::timeouts::{CLIENT_PROBE_TIMEOUT, DEFAULT_HEDGE_DELAY, MAX_FAILOVER_DELAY, PING_TIMEOUT};
@@ -36,17 +39,68 @@ const MAX_QUORUM_RETRIES: usize = 2;
 /// deduplication window of 10 minutes.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(480);
 
+/// The replication factor that is assumed until the ring is known.
+const USUAL_REPLICAS: usize = 3;
+
 /// What the next attempt of a request must know about the earlier ones.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Attempts {
     first_sent_at: OnceLock<Instant>,
-    /// Whether an earlier attempt may have been applied.
-    is_retry: bool,
+    write: WriteAttempts,
+    /// Nodes that failed to respond or to execute the request.
+    tried_nodes: Vec<NodeId>,
+    /// The node for the next attempt, if routing does not choose it.
+    next_node: Option<NodeId>,
+    last: LastAttempt,
     /// The error of the last attempt of a write that may have been applied.
     ambiguous_error: Option<Error>,
 }
 
+/// How the latest attempt of a request was made.
+#[derive(Clone, Copy, Debug, Default)]
+struct LastAttempt {
+    node: Option<NodeId>,
+    /// Whether it was strict only in order to find a majority.
+    seeks_majority: bool,
+    /// Whether a node of sloop 0.4 has closed its connection. Such a node gives no notice of a graceful shutdown, so a
+    /// patch has to be sent again, or a rolling upgrade would fail it.
+    is_dropped_by_old_node: bool,
+}
+
+impl LastAttempt {
+    /// Describes an attempt that has ended.
+    fn new(handle: &ConnectionHandle, seeks_majority: bool) -> LastAttempt {
+        let remote = &handle.remote;
+        let is_dropped_by_old_node = !remote.has_lookup && remote.is_closed_by_node.load(Ordering::Relaxed);
+        LastAttempt { node: remote.node, seeks_majority, is_dropped_by_old_node }
+    }
+}
+
 impl Attempts {
+    /// Records that the latest attempt has failed.
+    fn on_failure(&mut self, request: &ClientRequest, error: &Error) {
+        if is_node_failure(error) {
+            self.tried_nodes.extend(self.last.node);
+        }
+        if !request.is_write() || !error.may_have_written() || self.is_lookup(request) {
+            return;
+        }
+        self.ambiguous_error = Some(error.clone());
+        if self.last.is_dropped_by_old_node && matches!(error, Error::Connection { .. }) {
+            self.write.on_resend();
+        } else {
+            self.write.on_unknown_outcome();
+        }
+        if self.is_lookup(request) {
+            // The nodes that have refused the patch may still find it.
+            self.tried_nodes = Vec::from_iter(self.last.node);
+        }
+    }
+
+    fn is_lookup(&self, request: &ClientRequest) -> bool {
+        request.requests().first().is_some_and(|request| self.write.is_lookup(request))
+    }
+
     /// Returns the error to report for a write. A rejection must not hide that an earlier attempt may have applied.
     pub(super) fn write_error(&self, error: Error) -> Error {
         match &self.ambiguous_error {
@@ -72,8 +126,6 @@ struct RetryState<'a> {
     attempts: &'a mut Attempts,
     /// Whether attempts include their send time, which lets a node drop requests that were delayed for too long.
     has_send_time: bool,
-    /// Nodes that failed to respond or to execute the request.
-    tried_nodes: Vec<NodeId>,
 }
 
 impl Client {
@@ -136,38 +188,49 @@ impl Client {
 
     /// Sends a request, and retries it while that is safe and its deadline has not passed.
     pub(super) async fn execute(&self, request: ClientRequest) -> Result<ClientResponse> {
-        self.execute_after(&request, &mut Attempts::default()).await
+        self.execute_after(&request, &mut Attempts::default(), None).await
     }
 
-    /// Like [`Client::execute`], but continues from `attempts`, and records the new attempts there.
+    /// Like [`Client::execute`], but continues from `attempts`, and records the new attempts there. `failure` is
+    /// the error of the last of them, if the request has failed as a part of a batch.
     pub(super) async fn execute_after(
         &self,
         request: &ClientRequest,
         attempts: &mut Attempts,
+        failure: Option<ServerError>,
     ) -> Result<ClientResponse> {
         // Keys stay out of the span, because they may be secrets such as session IDs.
         let span = debug_span!("request", kind = kind(request));
-        let mut response = pin!(self.execute_with_retries(request, attempts)).instrument(span).await?;
-        if attempts.is_retry {
-            mark_incomplete(request, &mut response);
-        }
+        let mut response = pin!(self.execute_with_retries(request, attempts, failure)).instrument(span).await?;
+        mark_incomplete(request, &attempts.write, &mut response);
         Ok(response)
     }
 
-    async fn execute_with_retries(&self, request: &ClientRequest, attempts: &mut Attempts) -> Result<ClientResponse> {
+    async fn execute_with_retries(
+        &self,
+        request: &ClientRequest,
+        attempts: &mut Attempts,
+        mut failure: Option<ServerError>,
+    ) -> Result<ClientResponse> {
         let timeout = self.timeout_for(request.requests().first());
         let deadline = Instant::now() + timeout;
         let needs_proposer = needs_proposer(request);
         let limit = deadline + MAX_TRANSFER_TIME;
-        let mut state = RetryState { timeout, deadline, limit, attempts, has_send_time: true, tried_nodes: Vec::new() };
+        let mut state = RetryState { timeout, deadline, limit, attempts, has_send_time: true };
         let mut backoff = MIN_RETRY_DELAY;
         loop {
-            let error = match self.attempt(request, &mut state).await {
+            let response = match failure.take() {
+                Some(error) => Err(error.into()),
+                None => self.attempt(request, &mut state).await,
+            };
+            let error = match response {
                 Ok(ClientResponse::Single(Err(error))) => Error::Server(error),
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
             debug!(%error, "attempt failed");
+            state.attempts.on_failure(request, &error);
+            let is_lookup = state.attempts.is_lookup(request);
             // The client's clock stops while its machine is suspended, after which nodes would reject every request as
             // late.
             state.has_send_time &= !matches!(error, Error::Server(ServerError::TooLate { .. }));
@@ -185,19 +248,33 @@ impl Client {
                     return Err(error);
                 }
                 // Keep trying the nodes in turn, until one of them reaches a majority.
-                if delay.is_some() && self.needs_failover(request, &state.tried_nodes) {
-                    state.tried_nodes.clear();
+                if delay.is_some() && self.needs_failover(request, &state.attempts.tried_nodes) {
+                    state.attempts.tried_nodes.clear();
                     delay = delay.max(Some(backoff));
                 }
+            } else if state.attempts.last.seeks_majority && !is_lookup && delay.is_some() && is_node_failure(&error) {
+                // Boxed, to keep the futures of all other requests small.
+                Box::pin(self.continue_search(request, &mut state)).await;
             } else if is_quorum_failure {
-                if self.needs_failover(request, &state.tried_nodes) && delay.is_some() {
-                    delay = Some(backoff);
-                }
-                if state.tried_nodes.len() > MAX_QUORUM_RETRIES {
+                let attempts = &mut *state.attempts;
+                if attempts.tried_nodes.len() > MAX_QUORUM_RETRIES {
                     delay = None;
                 }
+                if delay.is_some() {
+                    let search = self.find_coordinator(request, &attempts.tried_nodes, state.deadline - timeout / 2);
+                    attempts.next_node = Box::pin(search).await;
+                }
+                if attempts.next_node.is_none()
+                    && self.needs_failover(request, &attempts.tried_nodes)
+                    && delay.is_some()
+                {
+                    delay = Some(backoff);
+                }
             }
-            let error = state.attempts.write_error(error);
+            let error = match &state.attempts.ambiguous_error {
+                Some(error) if is_lookup => error.clone(),
+                _ => state.attempts.write_error(error),
+            };
             let Some(delay) = delay else {
                 return Err(error);
             };
@@ -207,10 +284,6 @@ impl Client {
             if retry_at + min_attempt_time >= state.deadline {
                 return Err(error);
             }
-            state.attempts.is_retry |= error.may_have_written();
-            if request.is_write() && error.may_have_written() {
-                state.attempts.ambiguous_error = Some(error);
-            }
             debug!(delay = ?retry_at - Instant::now(), "retrying");
             sleep_until(retry_at).await;
             backoff = match (is_overloaded, needs_proposer) {
@@ -218,6 +291,16 @@ impl Client {
                 (false, true) => (backoff * 2).min(MAX_FAILOVER_DELAY),
                 (false, false) => (backoff * 2).min(MAX_RETRY_DELAY),
             };
+        }
+    }
+
+    /// Chooses the coordinator after a strict attempt has failed, and whether to settle for a sloppy quorum.
+    async fn continue_search(&self, request: &ClientRequest, state: &mut RetryState<'_>) {
+        let RetryState { timeout, deadline, ref mut attempts, .. } = *state;
+        attempts.next_node = self.find_coordinator(request, &attempts.tried_nodes, deadline - timeout / 2).await;
+        attempts.write.on_strict_failure(attempts.next_node.is_some(), timeout, deadline - Instant::now());
+        if attempts.next_node.is_none() {
+            attempts.tried_nodes.clear();
         }
     }
 
@@ -233,14 +316,15 @@ impl Client {
     }
 
     /// Sends a command to the pool. If the queue is full the command is dropped, and a later request repeats it.
-    fn send_pool_command(&self, command: PoolCommand) {
+    pub(super) fn send_pool_command(&self, command: PoolCommand) {
         let _ = self.shared.commands.try_send(command);
     }
 
     /// Makes one attempt: sends the request to the best node, and hedges it if that node is slow.
     async fn attempt(&self, request: &ClientRequest, state: &mut RetryState<'_>) -> Result<ClientResponse> {
-        let RetryState { timeout, deadline, limit, ref attempts, has_send_time, ref tried_nodes } = *state;
-        let is_retry = attempts.is_retry;
+        let next_node = state.attempts.next_node.take();
+        state.attempts.last = LastAttempt::default();
+        let RetryState { timeout, deadline, limit, ref attempts, has_send_time } = *state;
         let timed_out = Err(Error::Deadline { waited: timeout });
         let table = Arc::clone(&self.shared.table.borrow());
         let hedger = &self.shared.hedger;
@@ -254,23 +338,42 @@ impl Client {
         } else {
             hedger.plan(request, replicas(), network_time, deadline - Instant::now())
         };
-        let tried_nodes = [&tried_nodes[..], &outside].concat();
+        let tried_nodes = [&attempts.tried_nodes[..], &outside].concat();
         if let Some(node) = probe {
             self.probe(&table, request, node, hedge_after.unwrap_or(DEFAULT_HEDGE_DELAY + network_time));
         }
         let max_delay = max_start_delay(request, hedge_after, replicas().nth(1).is_some());
-        let prepare = |is_retry, max_delay: Option<Duration>, remaining| {
+        let wants_majority = request.requests().first().is_some_and(|first| attempts.write.seeks_majority(first))
+            && table.may_seek_majority(request);
+        // A node of sloop 0.4 does not say that a refused write has left nothing behind.
+        let seeks_majority = |handle: &ConnectionHandle| {
+            wants_majority && (handle.remote.has_lookup || (is_idempotent(request) && !is_patch(request)))
+        };
+        let prepare = |handle: &ConnectionHandle, write: WriteAttempts, max_delay: Option<Duration>, remaining| {
+            let is_strict = seeks_majority(handle);
+            let mut node_timeout = remaining;
+            if is_strict && !attempts.is_lookup(request) {
+                let replicas = table.topology.as_ref().map_or(USUAL_REPLICAS, |ring| ring.replication_factor);
+                node_timeout = write.strict_timeout(replicas, timeout, remaining, network_time + copy_time(request));
+            }
+            let mut request = request.clone();
+            for request in requests_mut(&mut request) {
+                write.prepare(request, is_strict);
+            }
             let max_delay_ms = max_delay.map_or(0, millis);
             let send_time = has_send_time.then(|| SendTime { sent_at_ms: hedger.clock_ms(), max_delay_ms });
-            (prepare_attempt(request.clone(), remaining, is_retry, attempts.next_age_ms(), send_time), remaining)
+            (prepare_attempt(request, node_timeout, attempts.next_age_ms(), send_time), remaining)
         };
-        let Some((node, handle)) = self.route(&table, request, &[&tried_nodes[..], &avoided].concat()) else {
+        let chosen = next_node.and_then(|node| Some((node, table.connection_to(node, request.keys().next()?)?)));
+        let route = || self.route(&table, request, &[&tried_nodes[..], &avoided].concat());
+        let Some((node, handle)) = chosen.or_else(route) else {
             let Ok(handle) = timeout_at(deadline, self.connect_any()).await else { return timed_out };
             let handle = handle?;
             let timer = handle.remote.clock.start_timer();
             let transfer_time = || timer.elapsed().min(limit - deadline);
-            let response = pin!(send(&handle, prepare(is_retry, max_delay, deadline - Instant::now())));
+            let response = pin!(send(&handle, prepare(&handle, attempts.write, max_delay, deadline - Instant::now())));
             let response = timeout_excluding(deadline, transfer_time, response).await;
+            state.attempts.last = LastAttempt::new(&handle, seeks_majority(&handle));
             state.deadline += transfer_time();
             return response.unwrap_or(timed_out);
         };
@@ -281,7 +384,7 @@ impl Client {
             let second = second_timer.get().map_or(Duration::ZERO, TransferTimer::elapsed);
             first_timer.elapsed().max(second).min(limit - deadline)
         };
-        let first = send(handle, prepare(is_retry, max_delay, deadline - Instant::now()));
+        let first = send(handle, prepare(handle, attempts.write, max_delay, deadline - Instant::now()));
         let second = || {
             let mut excluded = [&tried_nodes[..], &avoided, &[node]].concat();
             if !table.has_other_than(&excluded) {
@@ -294,7 +397,9 @@ impl Client {
                 return None;
             }
             let (node, handle) = self.route(&table, request, &excluded)?;
-            let response = send(handle, prepare(true, None, deadline + transfer_time() - Instant::now()));
+            let mut write = attempts.write;
+            write.on_unknown_outcome();
+            let response = send(handle, prepare(handle, write, None, deadline + transfer_time() - Instant::now()));
             let second_timer = &second_timer;
             Some((node, async move {
                 debug!(node = handle.remote.address, "hedging");
@@ -309,19 +414,16 @@ impl Client {
             timeout_excluding(deadline, transfer_time, pin!(race)).await
         };
         let (response, is_hedged) = raced.unwrap_or((timed_out, true));
+        let last = LastAttempt::new(handle, seeks_majority(handle));
         // The node's wait for a quorum counts, even if the connection was transferring other frames meanwhile.
         if !matches!(&response, Ok(ClientResponse::Single(Err(error))) if is_quorum_error(error)) {
             state.deadline += transfer_time();
         }
-        let is_node_failure = match &response {
-            Err(Error::Connection { .. }) | Ok(ClientResponse::Single(Err(ServerError::ShuttingDown))) => true,
-            Ok(ClientResponse::Single(Err(error))) => is_quorum_error(error),
-            _ => false,
-        };
-        if is_node_failure {
-            state.tried_nodes.push(node);
+        state.attempts.last = last;
+        // The error of a hedged write says whether either node may have applied it.
+        if is_hedged && matches!(response, Ok(ClientResponse::Single(Ok(_)))) {
+            state.attempts.write.on_unknown_outcome();
         }
-        state.attempts.is_retry |= is_hedged;
         response
     }
 
@@ -337,7 +439,7 @@ impl Client {
         let deadline = Instant::now() + timeout;
         let send_time = SendTime { sent_at_ms: self.shared.hedger.clock_ms(), max_delay_ms: millis(PING_TIMEOUT) };
         let queued = QueuedRequest {
-            request: prepare_attempt(get, CLIENT_PROBE_TIMEOUT, false, 0, Some(send_time)),
+            request: prepare_attempt(get, CLIENT_PROBE_TIMEOUT, 0, Some(send_time)),
             timeout,
             responder,
         };
@@ -484,17 +586,32 @@ fn retry_delay(error: &Error, request: &ClientRequest, backoff: Duration) -> Opt
     }
 }
 
-/// Returns whether the request can safely be applied twice.
+/// Returns whether a node can recognize the request's earlier attempts, or does not need to.
 fn is_idempotent(request: &ClientRequest) -> bool {
     request.requests().iter().all(|request| !request.is_write() || request.operation().is_some())
 }
 
-fn is_ordinary_write(request: &Request) -> bool {
-    request.is_write() && request.key().is_some_and(|key| !key.is_linearizable())
+/// Returns whether a request is a patch, or a batch of patches.
+fn is_patch(request: &ClientRequest) -> bool {
+    matches!(request.requests(), [Request::Patch(_), ..])
 }
 
-/// Marks the writes to ordinary keys in a response as sent more than once.
-fn mark_incomplete(request: &ClientRequest, response: &mut ClientResponse) {
+/// Returns whether an error is a reason to try another node.
+fn is_node_failure(error: &Error) -> bool {
+    match error {
+        Error::Connection { .. } | Error::Server(ServerError::ShuttingDown) => true,
+        Error::Server(error) => is_quorum_error(error),
+        _ => false,
+    }
+}
+
+/// Returns the time to allow for copying a request's values to the other replicas, at 1 MB/s.
+fn copy_time(request: &ClientRequest) -> Duration {
+    Duration::from_micros(request.requests().iter().map(|request| request.value_bytes() as u64).sum())
+}
+
+/// Marks the writes in a response that may have been applied twice.
+fn mark_incomplete(request: &ClientRequest, attempts: &WriteAttempts, response: &mut ClientResponse) {
     let outcomes = match response {
         ClientResponse::Single(outcome) => std::slice::from_mut(outcome),
         ClientResponse::Batch(outcomes) => outcomes.as_mut_slice(),
@@ -502,7 +619,7 @@ fn mark_incomplete(request: &ClientRequest, response: &mut ClientResponse) {
     };
     for (request, outcome) in request.requests().iter().zip(outcomes) {
         if let Ok(Reply::Write(written)) = outcome {
-            written.incomplete |= is_ordinary_write(request);
+            written.incomplete |= attempts.is_incomplete(request);
         }
     }
 }
@@ -511,17 +628,14 @@ fn mark_incomplete(request: &ClientRequest, response: &mut ClientResponse) {
 fn prepare_attempt(
     mut request: ClientRequest,
     remaining: Duration,
-    is_retry: bool,
     age_ms: u32,
     send_time: Option<SendTime>,
 ) -> ClientRequest {
     let timeout_ms = u32::try_from(remaining.as_millis() * 9 / 10).expect("the timeout is at most MAX_TIMEOUT");
     for request in requests_mut(&mut request) {
-        let is_write = request.is_write();
         let age_ms = if is_ordinary_write(request) { age_ms } else { 0 };
         if let Some(options) = request.options_mut() {
             options.timeout_ms = timeout_ms.max(1);
-            options.retry |= is_retry && is_write;
             options.age_ms = age_ms;
             options.send_time = send_time;
         }

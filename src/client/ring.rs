@@ -22,7 +22,7 @@ pub struct Target {
 pub struct Topology {
     pub layout_id: LayoutId,
     pub ring: Ring,
-    replication_factor: usize,
+    pub replication_factor: usize,
     /// All nodes in the layout.
     pub nodes: Vec<RingNode>,
     /// Indexes into `nodes`: `replication_factor` consecutive entries for each partition.

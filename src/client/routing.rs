@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use super::connection::{QueuedRequest, SharedConnectionState, needs_proposer};
 use super::error::Result;
 use super::ring::{Target, Topology};
+use super::search::Search;
 
 /// Number of attempts per connection. A node accepts a few more requests, which leaves room for hedges and pings.
 const SLOTS: usize = 1_000;
@@ -54,6 +55,10 @@ pub(super) enum PoolCommand {
     ConnectAny(oneshot::Sender<Result<ConnectionHandle>>),
     /// Connect to another node if the client is connected only to this one, which is slow or cannot reach a quorum.
     FailOver(NodeId),
+    /// Connect to the nodes that a request has not tried yet.
+    Search(Search),
+    /// Make this node the default target.
+    Prefer(NodeId),
 }
 
 impl RoutingTable {
@@ -161,7 +166,8 @@ impl RoutingTable {
             .as_deref()
             .and_then(|topology| topology.replicas(topology.ring.partition(key)).find(|replica| replica.node == node));
         let exact = target.and_then(|target| self.connections.get(&target));
-        exact.into_iter().chain(self.connections_to(node)).find(|handle| !handle.requests.is_closed())
+        let open = exact.into_iter().chain(self.connections_to(node)).filter(|handle| !handle.requests.is_closed());
+        open.min_by_key(|handle| handle.is_suspect())
     }
 
     /// Returns whether there is a usable connection to any node outside `nodes`.
@@ -222,7 +228,7 @@ impl ConnectionHandle {
         Duration::from_millis(self.remote.rtt_ms.load(Ordering::Relaxed).into())
     }
 
-    fn is_usable(&self) -> bool {
+    pub(super) fn is_usable(&self) -> bool {
         !self.requests.is_closed() && !self.is_suspect()
     }
 }
@@ -291,7 +297,7 @@ mod tests {
         let (handle, command) = table.route(request, &tried);
         let command = command.and_then(|command| match command {
             PoolCommand::Connect(target) => Some(target),
-            PoolCommand::RefreshRing | PoolCommand::ConnectAny(_) | PoolCommand::FailOver(_) => None,
+            _ => None,
         });
         (handle.map(|(node, _)| node.0), command)
     }

@@ -1,8 +1,8 @@
 //! Replica selection and request hedging (speculative retry), shared by the client and the coordinator.
 //!
 //! [`peers`] tracks the latency and health of each replica, which decide where a request goes and when it is hedged.
-//! [`distance`] tells how far away a replica is, and [`budget`] caps the extra load that hedges cause. None of them
-//! reads a clock or does any I/O.
+//! [`distance`] tells how far away a replica is, and [`budget`] caps the extra load that hedges cause. [`attempts`]
+//! has the rules for the attempts of a client's write. None of them reads a clock or does any I/O.
 //!
 //! Source: Dean and Barroso, "The Tail at Scale" (CACM, 2013), on hedged requests.
 
@@ -10,6 +10,7 @@ pub mod distance;
 pub mod peers;
 mod latency;
 pub mod budget;
+pub mod attempts;
 
 use std::time::Duration;
 

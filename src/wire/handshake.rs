@@ -78,9 +78,13 @@ impl Features {
 
     /// Requests for changes.
     pub const CHANGES: Features = Features(16);
+    /// The node can look up a patch, says that nothing was written when it refuses a write, and announces a graceful
+    /// shutdown before it closes the connection.
+    pub const LOOKUP: Features = Features(32);
     /// All features of a client's connection.
-    pub const CLIENT: Features =
-        Features(Features::PROGRESS.0 | Features::FIELDS.0 | Features::KEY_TTL.0 | Features::CHANGES.0);
+    pub const CLIENT: Features = Features(
+        Features::PROGRESS.0 | Features::FIELDS.0 | Features::KEY_TTL.0 | Features::CHANGES.0 | Features::LOOKUP.0,
+    );
 
     /// Returns the features that both sides have.
     #[must_use]

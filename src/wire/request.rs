@@ -16,8 +16,8 @@
 //! 0x0b  edit      key, options, flags u8 (1 return the previous value), operation, change
 //! 0x0d  group     key, options, if 32: watch, operation, count u32, repeated: kind u8 (0x01, 0x02 or 0x0b), body;
 //!                 between nodes only
-//! 0x0e  patch     key, options, if 32: age_ms u32, flags u8 (1 restore, 2 clear the TTL, 4 TTL per field),
-//!                 operation, count u32, repeated: field
+//! 0x0e  patch     key, options, if 32: age_ms u32, flags u8 (1 restore, 2 clear the TTL, 4 TTL per field,
+//!                 8 lookup), operation, count u32, repeated: field
 //! 0x0f  changes   prefix length u16, prefix, cursor length u16, cursor, options
 //!
 //! key       = length u16, bytes
@@ -86,7 +86,8 @@ const WATCH: u8 = 32;
 const SEND_TIME: u8 = 64;
 const NAMES: u8 = 128;
 
-/// The valid flags of a patch, in numerical order: whether it is a restore, and what it does to the TTL.
+/// The valid flags of a patch, in numerical order: whether it is a restore, and what it does to the TTL. Each may be
+/// combined with [`LOOKUP`].
 const PATCH_FLAGS: [(bool, PatchTtl); 6] = [
     (false, PatchTtl::Key),
     (true, PatchTtl::Key),
@@ -95,6 +96,7 @@ const PATCH_FLAGS: [(bool, PatchTtl); 6] = [
     (false, PatchTtl::PerField),
     (true, PatchTtl::PerField),
 ];
+const LOOKUP: u8 = 8;
 
 /// Size of the smallest request in a batch: a read of a one-byte key.
 const MIN_REQUEST_BYTES: usize = 1 + 2 + 1 + OPTIONS_BYTES;
@@ -248,6 +250,7 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             put_key(out, &patch.key);
             put_write_options(out, patch.options);
             put_variant(out, &PATCH_FLAGS, (patch.is_restore, patch.ttl));
+            *out.last_mut().expect("the flags were just written") |= flag(patch.is_lookup, LOOKUP);
             put_operation(out, patch.operation.as_ref());
             put_list(out, patch.changes.iter(), put_field_change);
         }
@@ -350,10 +353,12 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
         }),
         PATCH => {
             let (key, options) = (from.key()?, get_write_options(from)?);
-            let (is_restore, ttl) = from.variant("patch flags", &PATCH_FLAGS)?;
+            let flags = from.u8("patch flags")?;
+            let variant = PATCH_FLAGS.get(usize::from(flags & !LOOKUP));
+            let &(is_restore, ttl) = variant.ok_or_else(|| unknown_tag("patch flags", flags))?;
             let operation = from.operation()?;
             let changes = from.list("fields of a patch", MAX_FIELDS, 3, get_field_change)?;
-            Request::Patch(Patch { key, changes, ttl, is_restore, operation, options })
+            Request::Patch(Patch { key, changes, ttl, is_restore, is_lookup: flags & LOOKUP != 0, operation, options })
         }
         EDIT => Request::Edit(Edit {
             key: from.key()?,

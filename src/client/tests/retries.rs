@@ -24,6 +24,34 @@ async fn lost_write_is_retried() {
 }
 
 #[tokio::test]
+async fn patch_that_may_have_run_is_only_looked_up() {
+    let (node, client) = start_node().await;
+    let add = || crate::Patch::new().add("n", 1);
+    node.inject(Fault::DropResponse).await;
+    let found = client.patch("a", add()).await.unwrap();
+    assert!(found.deduplicated && !found.incomplete, "{found:?}");
+    node.inject(Fault::DropResponse).await;
+    assert!(client.patch_many([("a", add())]).await.remove(0).unwrap().deduplicated);
+
+    node.inject(Fault::DropRequest).await;
+    let error = client.patch("a", add()).await.unwrap_err();
+    assert!(matches!(error, Error::Connection { sent: true, .. }), "{error:?}");
+    node.inject(Fault::DropRequest).await;
+    assert!(client.patch_many([("a", add())]).await.remove(0).unwrap_err().may_have_written());
+    assert_eq!(client.get("a").await.unwrap().counters()["n"], 2);
+}
+
+#[tokio::test]
+async fn refused_patch_is_sent_again() {
+    let (node, client) = start_node().await;
+    for error in [ServerError::NoMajority { needed: 2, got: 1 }, ServerError::ShuttingDown] {
+        node.inject(Fault::Reject(error)).await;
+        assert!(!client.patch("a", crate::Patch::new().add("n", 1)).await.unwrap().incomplete);
+    }
+    assert_eq!(client.get("a").await.unwrap().counters()["n"], 2);
+}
+
+#[tokio::test]
 async fn write_without_operation_id_is_not_retried() {
     let node = TestNode::start().await.unwrap();
     let client = connect(node.addr(), |config| config.operation_ids = false).await;

@@ -91,16 +91,16 @@ async fn client_without_routing_uses_only_its_seed() {
 }
 
 #[tokio::test]
-async fn quorum_failure_is_retried_on_two_nodes() {
+async fn write_tries_each_replica_with_a_strict_and_then_a_sloppy_quorum() {
     let (cluster, client) = start_cluster(4, 1, |_| {}).await;
     warm_up(&cluster, &client, 10).await;
     let quorum_not_met = || ServerError::QuorumNotMet { needed: 2, got: 1 };
-    for failures in 1..=3 {
+    for failures in 1..=6 {
         for _ in 0..failures {
             cluster.inject(Fault::Reject(quorum_not_met())).await;
         }
         let outcome = client.put("key 1", "1").await;
-        let should_succeed = failures <= 2;
+        let should_succeed = failures <= 5;
         assert_eq!(outcome.is_ok(), should_succeed, "{failures} failures: {outcome:?}");
         assert_eq!(cluster.pending_faults().await, 0, "every fault was triggered");
     }

@@ -76,7 +76,8 @@ def test_pipeline_times_out_only_once(connect, node):
 def test_flags_of_retries(proxied, proxy, key):
     proxy.faults += [Fault(False, 100), Fault(False, wire.TOO_LATE), DROP_REQUEST]
     proxied.put(key, "1")
-    expected = [wire.SEND_TIME, wire.SEND_TIME | wire.AGE, wire.AGE, wire.RETRY | wire.AGE]
+    strict = [wire.SEND_TIME, wire.SEND_TIME | wire.AGE, wire.AGE]
+    expected = [flags | wire.STRICT for flags in strict] + [wire.RETRY | wire.AGE]
     assert list(map(flags_of, proxy.writes)) == expected
 
 
@@ -87,6 +88,19 @@ def test_age_counts_from_the_first_attempt():
         assert request.encode(1, 1, now) == raw.frame(1, expected)
     for request in _commands.get("k"), _commands.put("=k", "1"):
         assert [flags_of(request.encode(1, 1, now)) for now in (7, 9)] == [wire.SEND_TIME] * 2
+
+
+def test_patch_that_may_have_run_is_only_looked_up(proxied, proxy, key):
+    for fault in DROP_RESPONSE, Fault(True, 200), Fault(False, 104), Fault(False, 102):
+        proxy.faults.append(fault)
+        written = proxied.patch(key, add={"n": 1})
+        assert (written.deduplicated, written.incomplete) == (fault.is_forwarded, False)
+    for fault in DROP_REQUEST, Fault(False, 200):
+        proxy.faults.append(fault)
+        with pytest.raises(sloop.Error, match="may or may not have been applied") as raised:
+            proxied.patch(key, add={"n": 1})
+        assert not raised.value.nothing_written
+    assert proxied.get(key).counters == {b"n": 4}
 
 
 def test_write_is_incomplete_if_another_attempt_may_run(proxied, proxy, key):

@@ -4,18 +4,20 @@
 //! A local quorum refers to the region of the node that the client has asked, so such a request stays in that region.
 //! If the region has no replica, the request is forwarded with a majority of all replicas as its quorum.
 //!
-//! A request goes to the best-ranked replica and is hedged. A patch only fails over, because a second attempt could
-//! count an add twice, or bring a removed field back.
+//! A request goes to the best-ranked replica and is hedged. A patch runs at most once: it goes to another
+//! coordinator only if no earlier one can have stored it, and otherwise its operation id is looked up there.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use sloop_wire::message::{Delete, Outcome, Reply, Request, SendTime, ServerError, WriteMode};
+use sloop_hedging::attempts::WriteAttempts;
+use sloop_wire::message::{Delete, Outcome, Patch, Reply, Request, SendTime, ServerError, WriteMode};
 use sloop_wire::ring::Partition;
-use sloop_wire::timeouts::{BYPASS_DELAY, DEFAULT_HEDGE_DELAY, FALLBACK_DELAY, MAX_HEDGE_DELAY};
+use sloop_wire::timeouts::{BYPASS_DELAY, DEFAULT_HEDGE_DELAY, FALLBACK_DELAY, MAX_HEDGE_DELAY, STRAGGLER_TIMEOUT};
 use sloop_wire::types::{ActorId, Instant, NodeId, OperationId};
 
 use super::context::{Progress, RequestContext};
+use crate::ids::ClusterVersion;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, has_large_value};
 use crate::quorum::{FORWARDED_LOCAL_QUORUM, Quorums};
 use crate::ring::{Layout, View};
@@ -36,6 +38,8 @@ pub(super) struct Forward {
     last_tried: Option<NodeId>,
     /// Number of RPCs without a response.
     in_flight: usize,
+    /// What the coordinators that have responded, or were lost, may have done with a write.
+    attempts: WriteAttempts,
     hedged: bool,
     started_at: Instant,
     /// The round trips that the last coordinator needs: from this node, and to its quorum.
@@ -85,6 +89,7 @@ impl Forward {
             candidates: VecDeque::new(),
             last_tried: None,
             in_flight: 0,
+            attempts: WriteAttempts::default(),
             hedged: false,
             started_at: state.now.instant,
             network_time: Duration::ZERO,
@@ -102,6 +107,9 @@ impl Forward {
     pub(super) fn send_to_next(&mut self, cx: &mut RequestContext) -> Progress {
         if self.last_tried.is_some() && !cx.reply_to.has_time_to_fail_over(cx.now()) {
             self.candidates.clear();
+        }
+        if self.is_lookup() && cx.state.view.version < ClusterVersion::FIFTH {
+            self.candidates.retain(|node| *node == cx.state.view.me);
         }
         match self.candidates.pop_front() {
             // This node was a fallback when the candidates were chosen, but the layout has changed since.
@@ -134,13 +142,18 @@ impl Forward {
         self.due_at = cx.now() + self.network_time;
         // After this delay a small write is retried on the next candidate, so the receiver must not start it any later.
         // 0 means no limit.
-        let will_retry = request.is_write() && !has_large_value(&request) && !self.candidates.is_empty();
-        let retry_delay =
-            if matches!(*request, Request::Patch(_)) { cx.time_left() / 2 } else { BYPASS_DELAY } + self.network_time;
+        let will_retry =
+            request.is_write() && !self.is_patch() && !has_large_value(&request) && !self.candidates.is_empty();
+        let retry_delay = BYPASS_DELAY + self.network_time;
         let max_delay_ms = if will_retry { u16::try_from(retry_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
+        let mut timeout = cx.time_left();
+        if self.is_patch() && !self.candidates.is_empty() {
+            // A coordinator that is cut off from the replicas has to give the patch up in time for the next one.
+            timeout = timeout.min((timeout / 2).max(STRAGGLER_TIMEOUT + self.network_time));
+        }
         if let Some(options) = request.options_mut() {
             options.age_ms = cx.reply_to.arrival.first_sent.age_ms(cx.now());
-            options.timeout_ms = u32::try_from(cx.time_left().as_millis()).unwrap_or(u32::MAX).max(1);
+            options.timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
             options.send_time = Some(SendTime { sent_at_ms: cx.state.sent_at_ms(), max_delay_ms });
         }
         self.last_tried = Some(to);
@@ -157,6 +170,9 @@ impl Forward {
     /// Relays a coordinator's outcome to the client, or fails over if another coordinator may succeed.
     pub(super) fn on_response(&mut self, cx: &mut RequestContext, response: PeerResult) -> Progress {
         self.in_flight -= 1;
+        // A node of sloop 0.4 gives no notice of a graceful shutdown, which must not fail a patch.
+        let may_be_restarting =
+            matches!(response, Err(RpcError::Lost)) && cx.state.view.version < ClusterVersion::FIFTH;
         let (error, may_have_written) = match response {
             Ok(PeerResponse::Outcome(outcome)) => match *outcome {
                 Err(error) if may_succeed_elsewhere(&error) => {
@@ -175,6 +191,11 @@ impl Forward {
             _ => (None, false),
         };
         if may_have_written && self.request.is_write() {
+            if may_be_restarting {
+                self.attempts.on_resend();
+            } else {
+                self.attempts.on_unknown_outcome();
+            }
             self.record_maybe_written(cx);
         }
         if error.is_some() {
@@ -276,13 +297,30 @@ impl Forward {
     /// applied it.
     fn next_request(&self) -> Request {
         let mut request = self.request.clone();
-        let is_retry = self.last_tried.is_some() && request.is_write();
+        self.attempts_so_far().prepare(&mut request, false);
         if let Some(options) = request.options_mut() {
-            options.retry |= is_retry;
             // The client's limit was for reaching this node.
             options.send_time = None;
         }
         request
+    }
+
+    /// Returns the attempts of a write, counting those in flight as applied.
+    fn attempts_so_far(&self) -> WriteAttempts {
+        let mut attempts = self.attempts;
+        if self.in_flight > 0 {
+            attempts.on_unknown_outcome();
+        }
+        attempts
+    }
+
+    fn is_patch(&self) -> bool {
+        matches!(self.request, Request::Patch(_))
+    }
+
+    fn is_lookup(&self) -> bool {
+        matches!(self.request, Request::Patch(Patch { is_lookup: true, .. }))
+            || self.attempts_so_far().is_lookup(&self.request)
     }
 
     fn hedge_delay(&self) -> Duration {
@@ -290,12 +328,10 @@ impl Forward {
     }
 
     /// Returns whether the request stays with a coordinator that is slow, but has not failed. A large value may still
-    /// be on its way, and if a link stalls, its RPC fails. A patch waits for half of its remaining time.
+    /// be on its way, and if a link stalls, its RPC fails. A patch is never hedged.
     fn waits_for_failure(&self, cx: &RequestContext) -> bool {
-        let is_pending_patch =
-            matches!(self.request, Request::Patch(_)) && cx.now().since(self.due_at) < cx.time_left();
-        (is_pending_patch || has_large_value(&self.request))
-            && self.last_tried.is_some_and(|node| cx.state.verdict(self.partition, node) < Verdict::Unreachable)
+        let is_reachable = |node| cx.state.verdict(self.partition, node) < Verdict::Unreachable;
+        self.is_patch() || (has_large_value(&self.request) && self.last_tried.is_some_and(is_reachable))
     }
 
     fn has_write_in_flight(&self) -> bool {
@@ -303,7 +339,9 @@ impl Forward {
     }
 
     fn record_maybe_written(&self, cx: &mut RequestContext) {
-        let write = MaybeWritten { needed: self.needed, is_retry: self.request.options().retry };
+        let is_retry = self.request.options().retry;
+        let is_incomplete = self.attempts_so_far().is_incomplete(&self.request);
+        let write = MaybeWritten { needed: self.needed, is_retry, is_incomplete };
         cx.state.record_maybe_written(cx.reply_to.requester, write);
     }
 

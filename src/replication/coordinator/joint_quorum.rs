@@ -26,6 +26,8 @@ pub(super) struct JointQuorum {
     pub(super) is_locally_durable: bool,
     /// Whether this node is not a replica, and stores the write with a hint.
     pub(super) is_fallback: bool,
+    /// Whether no fallback counts. A strict write uses one only to reach a second zone.
+    pub(super) is_strict: bool,
     /// One entry per remote replica. Entries that are stored or in flight are kept if their replica leaves the layout.
     writes: SmallVec<[ReplicaWrite; 2]>,
     layouts: SmallVec<[LayoutQuorum; 1]>,
@@ -86,6 +88,7 @@ impl JointQuorum {
             me: view.me,
             is_locally_durable: false,
             is_fallback: false,
+            is_strict: false,
             is_regional: false,
             writes: SmallVec::new(),
             layouts: SmallVec::new(),
@@ -240,6 +243,10 @@ impl JointQuorum {
                 WriteStatus::Pending if !layout.replicas.contains(&write.replica) => expected_fallbacks += 1,
                 _ => {}
             }
+        }
+        if self.is_strict {
+            fallbacks.clear();
+            expected_fallbacks = 0;
         }
         let mut quorum = layout.initial;
         let mut lacking = 0;

@@ -51,7 +51,8 @@ pub(super) struct Replication {
 
 impl Replication {
     pub(super) fn new(view: &View, write: LocalWrite) -> Replication {
-        let quorum = JointQuorum::new(view, write.spec.partition, write.spec.requested_quorum);
+        let mut quorum = JointQuorum::new(view, write.spec.partition, write.spec.requested_quorum);
+        quorum.is_strict = write.spec.strict;
         let zones = ZoneSpread::new(view, write.spec.partition);
         let network_time = Duration::ZERO;
         let routes = GatewayRoutes::default();
@@ -167,11 +168,11 @@ impl Replication {
     }
 
     /// Sends the write for `replica` to the next fallback. If there is none, stores a local hint that does not count
-    /// towards W. A replica outside a local quorum gets no fallback, which would not count either.
+    /// towards W. A strict write, or a replica outside a local quorum, gets no fallback, which would not count either.
     fn send_to_fallback(&mut self, cx: &mut RequestContext, replica: NodeId) {
-        let is_outside = self.quorum.is_outside(replica);
+        let may_count = !self.write.spec.strict && !self.quorum.is_outside(replica);
         let fallback = self.take_fallback(cx.state, |zones, candidates| match zones {
-            _ if is_outside => None,
+            _ if !may_count => None,
             Some(zones) => zones.pick_fallback(cx.state, replica, candidates),
             None => (!candidates.is_empty()).then_some(0),
         });
@@ -192,9 +193,6 @@ impl Replication {
         state: &ShardState,
         pick: impl FnOnce(Option<&ZoneSpread>, &[NodeId]) -> Option<usize>,
     ) -> Option<NodeId> {
-        if self.write.spec.strict {
-            return None;
-        }
         let partition = self.write.spec.partition;
         let fallbacks = self.fallbacks.get_or_insert_with(|| state.view.fallbacks(partition));
         let view = &*state.view;

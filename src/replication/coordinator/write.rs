@@ -202,6 +202,9 @@ impl PendingWrite {
         {
             return Ok(earlier_attempt);
         }
+        if self.is_lookup() {
+            return Err(ServerError::QuorumNotMet { needed: self.needed, got: 0 });
+        }
         let before = newest.as_deref();
         let partial_context = before.and_then(|before| self.context_without_later(state, before));
         let PendingWrite { mut spec, payload, mut supersedes, operation, options, first_sent, .. } = self;
@@ -310,7 +313,7 @@ impl PendingWrite {
             },
             deduplicated: true,
             // Two earlier attempts may have been applied, unaware of each other.
-            incomplete: self.options.retry && self.adds(),
+            incomplete: self.options.retry && self.adds() && !self.is_lookup(),
             quorum: QuorumReport::default(),
         };
         // The reply will claim that W replicas have the write, so all of them must recognize the next retry. This node
@@ -324,6 +327,10 @@ impl PendingWrite {
             delta: Arc::clone(newest),
             replaced,
         }))
+    }
+
+    fn is_lookup(&self) -> bool {
+        matches!(&self.payload, Payload::Patch(patch) if patch.is_lookup)
     }
 
     /// Converts the write back into the client's request, in order to forward it.

@@ -149,6 +149,8 @@ pub(crate) struct MaybeWritten {
     pub(crate) needed: u8,
     /// Whether the client marked the write as a retry.
     pub(crate) is_retry: bool,
+    /// Whether the write may be applied twice.
+    pub(crate) is_incomplete: bool,
 }
 
 impl ShardState {
@@ -429,12 +431,12 @@ impl ShardState {
 
     /// Replies to a client, or to the peer that forwarded the client's request.
     pub(crate) fn reply(&mut self, requester: Requester, mut outcome: Outcome) {
-        if let Some(MaybeWritten { needed, is_retry }) = self.maybe_written.remove(&requester) {
+        if let Some(MaybeWritten { needed, is_retry, is_incomplete }) = self.maybe_written.remove(&requester) {
             match &mut outcome {
                 Ok(Reply::Write(result)) => {
                     // The earlier attempt may be this node's own forwarding rather than the client's.
                     result.deduplicated &= is_retry;
-                    result.incomplete = true;
+                    result.incomplete |= is_incomplete;
                 }
                 Err(error) if error.is_node_local() => *error = ServerError::QuorumNotMet { needed, got: 0 },
                 _ => {}

@@ -57,6 +57,8 @@ pub struct Link {
     in_flight: RefCell<SlotMap<DefaultKey, SentRequest>>,
     max_in_flight: usize,
     pub(super) connected_at: Instant,
+    /// Whether the peer has announced its shutdown. It still answers the requests in flight.
+    is_closing: Cell<bool>,
     dirty: Cell<bool>,
     is_scheduled: Cell<bool>,
     ready_queue: Rc<ReadyQueue<Link>>,
@@ -142,6 +144,7 @@ impl Link {
             in_flight: RefCell::default(),
             max_in_flight: MAX_PEER_REQUESTS.min(usize::try_from(max_in_flight).unwrap_or(MAX_PEER_REQUESTS)),
             connected_at: now,
+            is_closing: Cell::new(false),
             dirty: Cell::new(false),
             is_scheduled: Cell::new(false),
             ready_queue,
@@ -175,6 +178,9 @@ impl Link {
             match lane.stream.next_frame(|frame| self.decode(now, lane, frame))? {
                 Some(Ok(None)) => {}
                 Some(decoded) => return decoded,
+                None if self.is_closing.get() && self.in_flight() == 0 => {
+                    return Err(LinkError::Rejected(ServerError::ShuttingDown));
+                }
                 None => return Ok(None),
             }
         }
@@ -192,6 +198,10 @@ impl Link {
         let (id, bytes, is_saturated) = (frame.id, frame.bytes(), is_saturated(&frame));
         let response = match decode_peer_response(frame)? {
             Ok(response) => Ok(response),
+            Err(ServerError::ShuttingDown) if id == CorrelationId::NONE => {
+                self.is_closing.set(true);
+                return Ok(None);
+            }
             Err(error) if id == CorrelationId::NONE => return Err(LinkError::Rejected(error)),
             Err(error) => {
                 // The peer has not executed the request, so it is safe to try another peer.
@@ -205,9 +215,9 @@ impl Link {
         Ok(Some(ReceivedResponse { request, response, latency, traffic, bytes, is_saturated }))
     }
 
-    /// Returns whether the link has reached the peer's or this node's limit of requests in flight.
+    /// Returns whether the link has reached the peer's or this node's limit of requests in flight, or is closing.
     pub fn is_full(&self) -> bool {
-        self.in_flight.borrow().len() >= self.max_in_flight
+        self.is_closing.get() || self.in_flight.borrow().len() >= self.max_in_flight
     }
 
     /// Buffers a request on a lane, and returns its size in bytes. Fails if it exceeds the frame limit.

@@ -19,6 +19,7 @@ use futures_lite::future::yield_now;
 use sloop_replication::io::store::AdmissionError;
 use sloop_store::wal::{SegmentId, SegmentSalt};
 use sloop_wire::limits::DEFAULT_TIMEOUT;
+use sloop_wire::timeouts::STRAGGLER_TIMEOUT;
 use sloop_wire::types::{CoreId, Instant, WallTime};
 use tokio::sync::watch;
 
@@ -133,6 +134,13 @@ pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poll
     this.worker.borrow().shutdown_state()
 }
 
+/// The progress of a graceful shutdown.
+struct Drain {
+    started_at: Instant,
+    /// When the clients and peers were told to close their connections.
+    announced_at: Option<Instant>,
+}
+
 /// The state of the event loop's periodic work.
 struct Timers {
     schedule: TickSchedule,
@@ -150,7 +158,7 @@ impl<B: Backend> EventLoop<B> {
     /// while the disk is busy. For the same reason, it submits the next write before it responds for the completed one.
     async fn serve(&self, tasks: Rc<Tasks>, inbox: Inbox, mut timers: Timers, drained: &flume::Sender<DrainResult>) {
         let mut was_idle = true;
-        let mut drain_started_at = None;
+        let mut drain = None;
         let mut has_drained = false;
         loop {
             let (stats, must_collect) = {
@@ -161,8 +169,8 @@ impl<B: Backend> EventLoop<B> {
                 let stats = connections.run_iteration(&mut worker);
                 let has_ticked = self.run_timers(&mut worker, &mut connections, &mut timers);
                 if worker.phase != Phase::Serving && !has_drained {
-                    let started_at = *drain_started_at.get_or_insert(worker.instant());
-                    if let Some(result) = self.try_drain(&mut worker, &connections, started_at) {
+                    let drain = drain.get_or_insert(Drain { started_at: worker.instant(), announced_at: None });
+                    if let Some(result) = self.try_drain(&mut worker, &connections, drain) {
                         // If the node has stopped waiting, it exits without recording a clean shutdown.
                         let _ = drained.send(result);
                         has_drained = true;
@@ -393,11 +401,23 @@ impl<B: Backend> EventLoop<B> {
     }
 
     /// Closes all connections and returns the result, if the requests in flight have completed or [`DRAIN_TIMEOUT`] has
-    /// passed since `started_at`.
-    fn try_drain(&self, worker: &mut Worker, connections: &Connections, started_at: Instant) -> Option<DrainResult> {
+    /// passed.
+    ///
+    /// A request that crosses the close on its way would have an unknown outcome. The worker therefore announces the
+    /// shutdown first, and keeps rejecting requests until the other sides have closed, or for [`STRAGGLER_TIMEOUT`].
+    fn try_drain(&self, worker: &mut Worker, connections: &Connections, drain: &mut Drain) -> Option<DrainResult> {
         let drained = !worker.is_busy();
         let is_idle = drained && connections.iter().all(|connection| connection.is_idle());
-        if !is_idle && worker.instant().since(started_at) <= DRAIN_TIMEOUT {
+        let now = worker.instant();
+        if is_idle && drain.announced_at.is_none() {
+            drain.announced_at = Some(now);
+            for connection in connections.iter().filter(|connection| !connection.is_closed()) {
+                worker.announce_shutdown(connection);
+            }
+        }
+        let is_lingering = drain.announced_at.is_some_and(|announced_at| now.since(announced_at) < STRAGGLER_TIMEOUT)
+            && connections.iter().any(|connection| !connection.is_closed());
+        if (!is_idle || is_lingering) && now.since(drain.started_at) <= DRAIN_TIMEOUT {
             return None;
         }
         for connection in connections.iter() {

@@ -116,6 +116,15 @@ impl Worker {
         self.flush();
     }
 
+    /// Tells the other side of an idle connection to send no more requests. Redis has no such message.
+    pub fn announce_shutdown(&mut self, connection: &Rc<Connection>) {
+        match connection.reject_malformed(CorrelationId::NONE, &ServerError::ShuttingDown) {
+            0 => connection.close(),
+            bytes => self.on_buffered(connection, bytes),
+        }
+        self.flush();
+    }
+
     /// Times out forwarded requests. They fail with an unmet quorum, because the other worker may have done the write.
     pub(super) fn expire_forwarded(&mut self) {
         let now = self.now.instant;

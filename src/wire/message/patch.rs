@@ -53,6 +53,9 @@ pub struct Patch {
     pub ttl: PatchTtl,
     /// Lifts the key's limits, as [`WriteMode::RestoredSibling`] does. It needs the `admin` permission.
     pub is_restore: bool,
+    /// Only looks for an earlier attempt, and never applies the patch. It succeeds once W nodes have that attempt, and
+    /// fails with [`ServerError::QuorumNotMet`] if it finds none. It needs an operation id.
+    pub is_lookup: bool,
     /// The client's id for this patch, by which a retry is recognized.
     pub operation: Option<OperationId>,
     /// [`Patch::ttl`] says what the expiry applies to.
@@ -74,7 +77,7 @@ impl Patch {
     /// Creates a patch with the cluster's default options.
     pub fn new(key: Key, changes: Vec<(Arc<str>, FieldChange)>) -> Patch {
         let options = RequestOptions::default();
-        Patch { key, changes, ttl: PatchTtl::Key, is_restore: false, operation: None, options }
+        Patch { key, changes, ttl: PatchTtl::Key, is_restore: false, is_lookup: false, operation: None, options }
     }
 
     /// Whether the patch has no meaning unless a time to live belongs to the key, so that sloop 0.3 rejects it.
@@ -118,6 +121,9 @@ impl Patch {
     pub(super) fn validate(&self) -> Result<(), ServerError> {
         if self.changes.is_empty() && !self.needs_key_ttl() {
             return Err(malformed("the patch is empty: set, remove or add to at least one field, or change the TTL"));
+        }
+        if self.is_lookup && self.operation.is_none() {
+            return Err(malformed("the lookup of a patch needs its operation id"));
         }
         if self.changes.len() > MAX_FIELDS {
             return Err(VersionLimit::Fields { fields: self.changes.len(), max: MAX_FIELDS }.into());

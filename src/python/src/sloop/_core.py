@@ -1,6 +1,7 @@
 """What both clients do with a request: retries, operation IDs, pipelines, listings and read-modify-write."""
 
 import copy
+import math
 import os
 import random
 from collections import Counter, defaultdict, deque
@@ -37,8 +38,18 @@ MAX_LINEARIZABLE_BACKOFF = 0.04
 LINEARIZABLE_PING_TIMEOUT = 0.1
 # A write must reach the change feed within a second, of which a node may spend 200 ms waiting for an unresponsive node.
 FEED_PING_TIMEOUT = 0.1
-# A patch may apply twice if it is sent to a second node, so it stays with one that is merely slow.
+# A patch cannot be sent to a second node, so it stays with one that is merely slow.
 PATCH_PING_TIMEOUT = 2.0
+# How many lookups may fail before the outcome of a patch is reported as unknown.
+MAX_LOOKUPS = 3
+# A strict attempt gets at least this long, plus its round trips, so that a write is not failed for being merely slow.
+MIN_STRICT_TIMEOUT = 0.5
+# The bytes per second at which a strict attempt is expected to copy its values to the other replicas.
+COPY_BANDWIDTH = 1_000_000
+# The replication factor that is assumed if the ring is not known.
+USUAL_REPLICAS = 3
+# After these errors, another coordinator may succeed.
+NODE_FAILURES = frozenset({wire.SHUTTING_DOWN, wire.NO_MAJORITY, wire.QUORUM_NOT_MET})
 # A listing pipelines the requests for this many partitions, because even an empty one costs a round trip.
 PARTITIONS_IN_FLIGHT = 64
 # A linearizable key records these rejections of a retry, so no earlier attempt has applied or ever will.
@@ -46,9 +57,28 @@ FINAL_CODES = frozenset({wire.ALREADY_EXPIRED, wire.PRECONDITION_FAILED, wire.ED
 
 
 class _Call:
-    """A request, and what is known about its attempts."""
+    """A request, and what is known about its attempts.
 
-    __slots__ = ("connection", "may_have_written", "request", "response", "tried", "writer")
+    A sloppy write on one side of a partition is concurrent with the client's next write on the other side. A write with
+    the default quorum is therefore strict until every coordinator has failed, or half of its timeout has passed.
+
+    A second attempt of a patch could count an add twice, or bring a removed field back. Once an attempt may have been
+    stored, the others only look up its operation ID.
+    """
+
+    __slots__ = (
+        "connection",
+        "failed_lookups",
+        "is_incomplete",
+        "may_have_written",
+        "next_node",
+        "request",
+        "response",
+        "seeks_majority",
+        "tried",
+        "unknown_outcome",
+        "writer",
+    )
 
     def __init__(self, request: Request[Any], writer: int | None = None) -> None:
         self.request = request
@@ -58,6 +88,14 @@ class _Call:
         self.response: Any = None
         self.tried: tuple[str, ...] = ()
         self.may_have_written = False
+        self.is_incomplete = False
+        is_default_write = request.kind in wire.WRITES and not request.quorum and not request.flags & wire.STRICT
+        self.seeks_majority = is_default_write and not request.is_linearizable
+        # The node for the next attempt, if routing does not choose it.
+        self.next_node: str | None = None
+        # The error of a patch that is being looked up.
+        self.unknown_outcome: Error | None = None
+        self.failed_lookups = 0
 
     @property
     def may_have_had_effect(self) -> bool:
@@ -72,8 +110,18 @@ class _Call:
         code = error.code if isinstance(error, ServerError) else None
         if request.kind not in wire.WRITES:
             error.nothing_written = True
+        elif self.unknown_outcome:
+            self.response = self.unknown_outcome
+            self.failed_lookups += code in NODE_FAILURES
         elif not error.nothing_written:
             self.may_have_written = True
+            if request.kind == wire.PATCH and not self._is_dropped_by_old_node(error):
+                # A lookup cannot tell whether an attempt before this one has run too.
+                self.is_incomplete = bool(request.flags & wire.RETRY)
+                request.is_lookup = True
+                self.unknown_outcome = error
+            else:
+                self.is_incomplete = not request.is_linearizable
             request.flags |= wire.RETRY
             error.args = (f"{error}; the write may or may not have been applied, and may still take effect",)
         elif self.may_have_written and not (request.is_linearizable and code in FINAL_CODES):
@@ -91,13 +139,26 @@ class _Call:
             # Once every node has been tried, they take turns again.
             node = target_of(self.connection).node
             self.tried = (node,) if node in self.tried else (*self.tried, node)
-        return error.retryable and (bool(request.operation) or not self.may_have_written)
+        is_safe = bool(request.operation) or not self.may_have_written
+        return error.retryable and is_safe and self.failed_lookups < MAX_LOOKUPS
+
+    def _is_dropped_by_old_node(self, error: Error) -> bool:
+        """Returns whether a node of sloop 0.4 has closed the connection.
+
+        It gives no notice of a graceful shutdown, so a patch has to be sent again, or a rolling upgrade would fail it.
+        """
+        if not self.connection or not isinstance(error, Unavailable):
+            return False
+        session = self.connection.session
+        return session.is_closed and not session.is_unresponsive and not session.welcome.features & wire.LOOKUP
 
 
 def _missing_feature(request: Request[Any], features: int) -> str | None:
     """Returns what a request needs that a node with these features cannot do."""
     if request.kind == wire.PATCH and request.mode == wire.CLEAR_TTL and not features & wire.KEY_TTL:
         return "clear the TTL of a key"
+    if request.is_lookup and not features & wire.LOOKUP:
+        return "look up a patch"
     if request.kind == wire.CHANGES and not features & wire.CHANGE_FEED:
         return "serve the change feed"
     return None
@@ -183,7 +244,7 @@ class Core:
         deadline = monotonic() + timeout
         backoff = MIN_BACKOFF
         while True:
-            deadline += await self._attempt(calls, deadline, waits, ping_timeout)
+            deadline += await self._attempt(calls, deadline, timeout, waits, ping_timeout)
             pending = []
             for call in calls:
                 if call.writer is not None:
@@ -192,25 +253,65 @@ class Core:
                     pending.append(call)
                     if call.connection:
                         self.pool.on_rejection(call.connection)
-                elif call.may_have_written and isinstance(call.response, WriteResult):
-                    call.response.incomplete |= not call.request.is_linearizable
+                elif call.is_incomplete and isinstance(call.response, WriteResult):
+                    call.response.incomplete = True
             if not pending:
                 return
             if len(pending) < len(calls):
                 deadline = monotonic() + timeout
                 backoff = min(backoff, MAX_BACKOFF)
             calls = pending
+            has_moved = [await self._continue_search(call, deadline - timeout / 2) for call in calls]
             is_overloaded = isinstance(calls[0].response, ServerError) and calls[0].response.code == OVERLOADED
             # An attempt with too little time would only turn "nothing was written" into an unknown outcome.
             if monotonic() + backoff + timeout / 10 >= deadline and not self.pool.is_closed:
                 return
+            if all(has_moved):
+                continue
             await self.backend.sleep(backoff * random.uniform(0.5, 1))
             if is_overloaded:
                 backoff *= OVERLOAD_BACKOFF_FACTOR
             else:
                 backoff = min(2 * backoff, MAX_LINEARIZABLE_BACKOFF if is_linearizable else MAX_BACKOFF)
 
-    async def _attempt(self, calls: list[_Call], deadline: float, waits: bool, ping_timeout: float) -> float:
+    async def _continue_search(self, call: _Call, until: float) -> bool:
+        """Chooses the coordinator after a node has failed, and whether a write settles for a sloppy quorum.
+
+        Returns whether the next attempt differs from the last, so that it needs no backoff.
+        """
+        request, error = call.request, call.response
+        is_node_failure = error.code in NODE_FAILURES if isinstance(error, ServerError) else call.connection is not None
+        is_searching = request.strict_timeout is not None and not request.is_lookup
+        if not is_node_failure or not (is_searching or isinstance(error, ServerError)):
+            return False
+        if self.pool.router.may_seek_majority(request):
+            call.next_node = await self.pool.find_coordinator(request, call.tried, until)
+        if not is_searching:
+            return False
+        call.seeks_majority = call.next_node is not None and monotonic() < until
+        if not call.seeks_majority:
+            request.strict_timeout = None
+        if call.next_node is None:
+            call.tried = ()
+        return True
+
+    def _strict_timeout(self, call: _Call, connection: Connection, until: float) -> float | None:
+        """Returns the timeout of a write's next attempt, or None unless that is strict in order to find a majority."""
+        request, session, router = call.request, connection.session, self.pool.router
+        if request.is_lookup:
+            return None if request.strict_timeout is None else math.inf
+        # A node of sloop 0.4 does not say that a refused write has left nothing behind.
+        may_be_refused = session.welcome.features & wire.LOOKUP or (request.operation and request.kind != wire.PATCH)
+        if not may_be_refused or not router.may_seek_majority(request):
+            return None
+        # Only a minority of the replicas can be cut off from the majority.
+        replicas = router.ring.replication_factor if router.ring else USUAL_REPLICAS
+        share = (until - monotonic()) / max(replicas // 2 + 1 - len(call.tried), 1)
+        return max(0.9 * share, MIN_STRICT_TIMEOUT + 4 * session.connect_time + len(request.tail) / COPY_BANDWIDTH)
+
+    async def _attempt(
+        self, calls: list[_Call], deadline: float, total_timeout: float, waits: bool, ping_timeout: float
+    ) -> float:
         """Sends each call to the best node for it, and stores the response or an `Error`.
 
         Returns the time spent on transferring large frames, which does not count towards the timeout.
@@ -223,12 +324,16 @@ class Core:
             groups: dict[Connection, list[_Call]] = {}
             try:
                 for call in calls:
-                    call.connection = await pool.checkout(call.request, call.tried, deadline, held)
+                    call.connection = await pool.checkout(call.request, call.tried, deadline, held, call.next_node)
+                    call.next_node = None
                     if missing := _missing_feature(call.request, call.connection.session.welcome.features):
                         message = f"the node is too old to {missing}: upgrade all nodes, then finalize the upgrade"
                         call.response = ServerError(wire.NOT_FINALIZED, 4, 3, message)
                         continue
                     groups.setdefault(call.connection, []).append(call)
+                    if call.seeks_majority:
+                        until = deadline - total_timeout / 2
+                        call.request.strict_timeout = self._strict_timeout(call, call.connection, until)
                     # An operation keeps its ID once an attempt may have applied. Until then, it gets a current one.
                     if call.writer is not None and not call.may_have_written:
                         call.request.operation = self.writers.next_id(call.writer)

@@ -23,12 +23,13 @@ from ._protocol import (
     CHANGE_FEED,
     FIELDS,
     KEY_TTL,
+    LOOKUP,
     PROGRESS_REPORTS,
     TOO_MANY_CONNECTIONS,
     Request,
     handshake,
 )
-from ._routing import Router, Target
+from ._routing import DIAL_WAIT, MAX_RECONNECT_DELAY, REDIAL_WAIT, Router, Target
 from ._session import PING_TIMEOUT, PORT_HINT, PROBE_DELAY, Exchange
 from ._types import Ring
 from .errors import AuthenticationError, ClientClosed, Error, ServerError, TLSError, Unavailable
@@ -47,6 +48,8 @@ FAILOVER_INTERVAL = 1.0
 SPARE_IDLE_TIMEOUT = 60.0
 # How long a thread waits for a free connection to a full node, before it takes a slot that another client may need.
 SHARED_CONNECTION_WAIT = 0.25
+# The interval at which a write that looks for a majority checks for new connections.
+SEARCH_INTERVAL = 0.002
 # OpenSSL's verification codes for a certificate that is not valid for the host name or the IP address.
 NAME_MISMATCH = (62, 64)
 
@@ -96,21 +99,30 @@ class Pool:
         self._waiters: defaultdict[str, deque[_Waiter]] = defaultdict(deque)
         self._discovery: _Discovery | None = None
         self._next_failover = -math.inf
+        # The seed nodes to which searches are connecting, and until when they wait for them.
+        self._dialing: set[Address] = set()
+        self._seeds_awaited_until = -math.inf
         self._next_refresh = monotonic() + REFRESH_INTERVAL
         # The cluster ID from the first connection. A node at the same address may later belong to another cluster.
         self._cluster: int | None = None
 
     async def checkout(
-        self, request: Request[Any], tried: Collection[str], deadline: float, held: dict[Target, Connection]
+        self,
+        request: Request[Any],
+        tried: Collection[str],
+        deadline: float,
+        held: dict[Target, Connection],
+        node: str | None = None,
     ) -> Connection:
-        """Returns the connection for a request. It is in `held` afterwards, and needs a single `release`."""
+        """Returns the connection for a request, to `node` if possible. It is then in `held`, for one `release`."""
         may_fail_over = True
         while True:
             now = monotonic()
             with self._mutex:
                 if self.is_closed:
                     raise ClientClosed("the client is closed")
-                target, is_last_resort = self.router.route(request, tried, now)
+                chosen = self.router.target_at(request, node) if node else None
+                target, is_last_resort = (chosen, False) if chosen else self.router.route(request, tried, now)
                 discovery = self._discover(now) if target is None or (is_last_resort and may_fail_over) else None
                 if self.router.wanted or now >= self._next_refresh:
                     self._start_background_work(now)
@@ -122,6 +134,49 @@ class Pool:
             elif target and (connection := held.get(target) or await self._take(target, deadline, held.values())):
                 held[target] = connection
                 return connection
+
+    async def find_coordinator(self, request: Request[Any], tried: Collection[str], until: float) -> str | None:
+        """Returns a node outside `tried` for a request that has missed its quorum, or None if none is left.
+
+        Routing takes what is connected and seems up, but in a partition the replicas that seem down may be the
+        majority. This connects to them and to the seed nodes, and waits for that at most `until` the given time.
+        """
+        router = self.router
+        while True:
+            now = monotonic()
+            with self._mutex:
+                replicas = router.replicas(request)
+                untried = {node.name: node for node in replicas if node.name not in tried}
+                if self.is_closed or (replicas and not untried):
+                    return None
+                if node := router.best_connected(untried.__contains__):
+                    return node
+                is_dialing = router.want_replicas(request, list(untried.values()), now)
+                is_dialing |= self._dial_seeds(now)
+                self._start_background_work(now)
+                if not is_dialing or now >= until:
+                    # Another node may reach the replicas that this client does not. At most N nodes are tried in all.
+                    is_exhausted = 0 < len(replicas) <= len(tried)
+                    return None if is_exhausted else router.best_connected(lambda name: name not in tried)
+            await self._backend.sleep(SEARCH_INTERVAL)
+
+    def _dial_seeds(self, now: float) -> bool:
+        """Connects to the seed nodes without a connection, unless that was tried recently. Returns whether to wait."""
+        if now >= self._seeds_awaited_until + MAX_RECONNECT_DELAY:
+            self._seeds_awaited_until = now + (DIAL_WAIT if self._seeds_awaited_until == -math.inf else REDIAL_WAIT)
+            for address in set(self.router.addresses()) - self._dialing:
+                self._dialing.add(address)
+                self._backend.spawn_or_run(self._dial_seed(address))
+        return bool(self._dialing) and now < self._seeds_awaited_until
+
+    async def _dial_seed(self, address: Address) -> None:
+        try:
+            await self._open(_Discovery([address], self._backend.event()), address)
+        except Error as error:
+            log.info("cannot connect to %s: %s", address, error)
+        finally:
+            with self._mutex:
+                self._dialing.discard(address)
 
     def release(self, connection: Connection, is_interrupted: bool) -> None:
         """Returns a connection to the pool. `is_interrupted` means that an exception has ended its use."""
@@ -400,7 +455,7 @@ class Pool:
         return connection
 
     async def _connect(self, endpoint: Endpoint, core: int, timeout: float) -> Connection:
-        hello = handshake(self._config.token, core, PROGRESS_REPORTS | FIELDS | KEY_TTL | CHANGE_FEED)
+        hello = handshake(self._config.token, core, PROGRESS_REPORTS | FIELDS | KEY_TTL | CHANGE_FEED | LOOKUP)
         try:
             connection = await self._backend.connect(endpoint, self._config.tls, hello, timeout)
         except ssl.SSLCertVerificationError as error:

@@ -45,6 +45,8 @@ FIELDS = 4
 KEY_TTL = 8
 # The feature with which a node serves the change feed.
 CHANGE_FEED = 16
+# The feature with which a node looks up a patch, says that a refused write has left nothing, and announces a shutdown.
+LOOKUP = 32
 
 # Kinds of requests.
 GET, PUT, DELETE, SIBLINGS, KEYS, PING, INFO, RING, EDIT = 0x01, 0x02, 0x03, 0x04, 0x05, 0x07, 0x08, 0x0A, 0x0B
@@ -70,6 +72,7 @@ TOUCH, ADD = b"\0", b"\1"
 SET_FIELD, REMOVE_FIELD, ADD_TO_FIELD = b"\0", b"\1", b"\2"
 # The flag of a patch that clears the TTL.
 CLEAR_TTL = b"\2"
+_LOOK_UP = 8
 
 # Flags in responses.
 _HEDGED, _DEGRADED, _BEHIND_CONTEXT, _SATURATED, _HAS_NAMES, _HAS_FIELDS, _HAS_KEY_TTL = 1, 2, 4, 8, 16, 32, 64
@@ -91,9 +94,12 @@ PERMISSION_DENIED = 42
 INVALID_CURSOR = 50
 CURSOR_EXPIRED = 51
 CHANGES_DISABLED = 52
+SHUTTING_DOWN = 102
 TOO_MANY_CONNECTIONS = 103
+NO_MAJORITY = 104
 TOO_LATE = 105
 OPERATION_TOO_OLD = 108
+QUORUM_NOT_MET = 200
 OPERATION_TOO_OLD_ON_RETRY = 206
 
 _ERROR_CLASSES = {
@@ -160,6 +166,10 @@ class Request(Generic[T]):
     """When the first attempt was encoded, on the monotonic clock."""
     is_for_feed: bool = False
     """Whether the change feed waits for the response, so that the request must leave a paused node early."""
+    is_lookup: bool = False
+    """Whether a patch only looks for an earlier attempt, and is never applied."""
+    strict_timeout: float | None = None
+    """Makes a write strict, with at most this timeout, while the client looks for a majority."""
 
     @property
     def is_linearizable(self) -> bool:
@@ -169,19 +179,24 @@ class Request(Generic[T]):
         """Returns the frame for one attempt, which the node must answer within `deadline` seconds."""
         body = self.head
         if self.kind in _WITH_OPTIONS:
+            flags = self.flags
+            if self.strict_timeout is not None:
+                flags |= STRICT
+                deadline = min(deadline, self.strict_timeout)
             deadline_ms = int(1000 * min(deadline, MAX_DEADLINE)) or 1
             age_ms = 0
             if self.first_sent is None:
                 self.first_sent = now
             elif self.kind in (PUT, PATCH, DELETE) and not self.is_linearizable:
                 age_ms = min(int(1000 * (now - self.first_sent)), 0xFFFFFFFF)
-            flags = self.flags | AGE if age_ms > 0 else self.flags
+            if age_ms > 0:
+                flags |= AGE
             body += _OPTIONS.pack(self.quorum, flags, deadline_ms) + self.bound
             if self.flags & SEND_TIME:
                 body += _SEND_TIME.pack(int(1000 * now) & 0xFFFFFFFF, 0)
             if age_ms > 0:
                 body += U32.pack(age_ms)
-            body += self.mode
+            body += bytes([self.mode[0] | _LOOK_UP]) if self.is_lookup else self.mode
             if self.operation is not None:
                 body += bytes16(self.operation)
         return _HEADER.pack(9 + len(body) + len(self.tail), request_id, self.kind) + body + self.tail

@@ -4,7 +4,7 @@ import ipaddress
 import math
 import random
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -19,6 +19,8 @@ MAX_TARGETS = 256
 MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY = 0.1, 5.0
 # How long to wait before requesting a core again, after the connection ended up at another one or was rejected.
 CORE_BACKOFF = 30.0
+# How long a write that looks for a majority waits for a new connection, and for one to a node that has failed before.
+DIAL_WAIT, REDIAL_WAIT = 0.5, 0.1
 # How many nodes from the ring to try, if no seed node responds.
 MAX_FALLBACK_ADDRESSES = 8
 # Shorter round trips occur within one site, and count as equal.
@@ -46,6 +48,7 @@ class _Health:
     avoid_until: float = -math.inf
     full_until: float = -math.inf
     is_connecting: bool = False
+    awaited_until: float = -math.inf
     rtt: float = math.inf
     """The lowest sample since the last failure. Queueing only adds to a sample, so this part is due to distance."""
 
@@ -86,10 +89,7 @@ class Router:
         if ring := self.ring:
             partition = partition_of(request.key, ring.partitions) if request.key else request.partition
             needs_proposer = request.is_linearizable and request.kind in WRITES
-            if request.quorum:
-                is_local = request.quorum == LOCAL_QUORUM
-            elif not request.is_linearizable:
-                is_local = ring.local_writes if request.kind in WRITES else ring.local_reads
+            is_local = self._is_local(request)
         kind = partition, needs_proposer, is_local
         if tried:
             return self._choose(*kind, tried, now)
@@ -99,6 +99,46 @@ class Router:
             if not route.is_last_resort:
                 self._routes[kind] = route
         return route
+
+    def may_seek_majority(self, request: Request[Any]) -> bool:
+        """Returns whether a request may look for a majority. A local quorum does not, since it stays in its region."""
+        is_replicated = self.ring is None or self.ring.replication_factor > 1
+        return is_replicated and bool(request.key) and not request.is_linearizable and not self._is_local(request)
+
+    def _is_local(self, request: Request[Any]) -> bool:
+        if request.quorum or request.is_linearizable or self.ring is None:
+            return request.quorum == LOCAL_QUORUM
+        return self.ring.local_writes if request.kind in WRITES else self.ring.local_reads
+
+    def replicas(self, request: Request[Any]) -> list[RingNode]:
+        """Returns the replicas of a request's key, including those that seem down, or none without a ring."""
+        return self.ring.preference_list(partition_of(request.key, self.ring.partitions)) if self.ring else []
+
+    def target_at(self, request: Request[Any], name: str) -> Target | None:
+        """Returns the best open connection to a node for a request."""
+        node = self._nodes.get(name)
+        if node and (exact := self._exact_target(request, node)) in self._open:
+            return exact
+        return next((target for target in self._open if target.node == name), None)
+
+    def best_connected(self, is_eligible: Callable[[str], bool]) -> str | None:
+        """Returns the nearest of the eligible nodes with an open connection, preferring those that seem up."""
+
+        def rank(name: str) -> tuple[bool, int]:
+            return name in self._nodes and not self._nodes[name].up, _distance(self._health[name].rtt)
+
+        return min((target.node for target in self._open if is_eligible(target.node)), key=rank, default=None)
+
+    def want_replicas(self, request: Request[Any], replicas: list[RingNode], now: float) -> bool:
+        """Asks for connections to some replicas, and returns whether one of them is worth waiting for."""
+        for node in replicas:
+            self._want(self._exact_target(request, node), _advertised(node), now)
+        healths = [self._health[node.name] for node in replicas]
+        return any(health.is_connecting and now < health.awaited_until for health in healths)
+
+    def _exact_target(self, request: Request[Any], node: RingNode) -> Target:
+        partition = partition_of(request.key, self.ring.partitions) if self.ring else 0
+        return Target(node.name, core_of(partition, node.salt, node.cores))
 
     def addresses(self) -> list[Address]:
         """Returns the addresses at which to look for a node, in order of preference.
@@ -232,6 +272,7 @@ class Router:
             is_allowed = False
         if address and is_allowed and not health.is_connecting and 0 < len(self._open) < MAX_TARGETS:
             health.is_connecting = True
+            health.awaited_until = now + (REDIAL_WAIT if health.failures else DIAL_WAIT)
             self.wanted.append((target, address))
         # A node that has failed before may not respond, so the next replica is connected too.
         return health.is_connecting and not health.failures

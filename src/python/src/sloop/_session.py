@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 from . import _commands
 from ._config import DEFAULT_PORT, Address
-from ._protocol import MAGIC, PROGRESS, U16, U32, U64, WRITES, Reader, Request, Welcome
-from .errors import PermissionDenied, ProtocolError, TLSError, Unavailable
+from ._protocol import MAGIC, PROGRESS, SHUTTING_DOWN, U16, U32, U64, WRITES, Reader, Request, Welcome
+from .errors import PermissionDenied, ProtocolError, ServerError, TLSError, Unavailable
 
 # How long a client waits for a response before it pings, and for a connection before it also tries the next address.
 PROBE_DELAY = 0.25
@@ -89,6 +89,10 @@ class Session:
         self.address = address
         self.is_ready = False
         self.is_closed = False
+        # Whether the session was closed because a ping timed out.
+        self.is_unresponsive = False
+        # Whether the node has announced its shutdown, after which it starts no request that it has not answered.
+        self._is_shut_down = False
         # The duration of the handshakes, which is an upper bound of the round-trip time.
         self.connect_time = 0.0
         # When input last arrived, or a request ended a period in which none was expected.
@@ -132,7 +136,7 @@ class Session:
         for index, request in enumerate(exchange.requests):
             if exchange.responses[index] is _UNANSWERED:
                 error = exchange.responses[index] = Unavailable(f"{self.address}: {reason}")
-                error.nothing_written = index >= exchange.sent or request.kind not in WRITES
+                error.nothing_written = self._is_shut_down or index >= exchange.sent or request.kind not in WRITES
         self._finish(exchange)
 
     def close(self, reason: str) -> None:
@@ -191,6 +195,7 @@ class Session:
             expected_at = max(sent_at, self.active_at) + self.connect_time + undelivered / MIN_BANDWIDTH
             due = expected_at + timeout
             if now >= due:
+                self.is_unresponsive = True
                 self.close("the node stopped responding")
             # The change feed does not wait for the longer ping timeouts of other tasks that share the connection.
             for exchange in [each for each in self._exchanges if each.requests[0].is_for_feed]:
@@ -286,6 +291,7 @@ class Session:
             position = self._ping[2]
             self._ping = None
         elif request_id == 0:
+            self._is_shut_down = isinstance(response, ServerError) and response.code == SHUTTING_DOWN
             raise ProtocolError(f"the node closed the connection: {response}")
         else:
             raise ProtocolError(f"a response has the unknown ID {request_id}")

@@ -204,7 +204,7 @@ class WriteResult:
     superseded: list[Dot]
     """The versions that the write replaced."""
     incomplete: bool
-    """The write was sent more than once: `superseded` may be partial, a value can return, and an add count twice."""
+    """The write was sent more than once: `superseded` may be partial, and a value can return."""
     context: bytes = field(repr=False)
     quorum_report: QuorumReport = field(repr=False)
 

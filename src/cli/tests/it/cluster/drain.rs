@@ -105,7 +105,7 @@ impl Drop for LoadBalancer {
 }
 
 /// Sets a flag when it is dropped, so that a failed assertion also ends the threads of a scope.
-struct SetOnDrop<'a>(&'a AtomicBool);
+pub(super) struct SetOnDrop<'a>(pub(super) &'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {

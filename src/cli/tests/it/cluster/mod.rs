@@ -35,6 +35,7 @@ mod lost_disks;
 mod netns;
 mod operation_ids;
 mod operators;
+mod ordering;
 mod overwrite;
 mod read_errors;
 mod readiness;

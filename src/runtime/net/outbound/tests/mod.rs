@@ -313,7 +313,7 @@ const SCENARIOS: [Scenario; 10] = [
     (
         "the peer rejects the link",
         |_, mut peer, _| {
-            peer.requests.reject(CorrelationId::NONE, &ServerError::ShuttingDown);
+            peer.requests.reject(CorrelationId::NONE, &ServerError::Unauthorized);
             Some(peer)
         },
         [Err(RpcError::Lost), Err(RpcError::Lost)],

@@ -131,6 +131,10 @@ pub struct Options {
     pub region: Option<String>,
     /// Whether enough nodes are healthy, so that a failure is a violation.
     pub must_succeed: bool,
+    /// Whether the client of a write can reach a coordinator with a majority, so that a sloppy quorum is a violation.
+    pub reaches_majority: bool,
+    /// Whether the client never sends a patch again that may have run, so that it counts at most once.
+    pub at_most_once: bool,
 }
 
 /// The consistency level that a response reports.

@@ -38,6 +38,8 @@ pub enum ViolationKind {
     FracturedRead,
     /// A write was acknowledged by fewer nodes than its quorum.
     QuorumNotMet,
+    /// A write settled for a sloppy quorum although a majority was within reach, so later writes may not replace it.
+    Unordered,
     /// No order of the operations on a linearizable key explains a reply.
     NotLinearizable,
     /// A request that had to succeed has failed.
@@ -56,6 +58,7 @@ impl ViolationKind {
             ViolationKind::RejectedWriteVisible => "rejected-write-visible",
             ViolationKind::FracturedRead => "fractured-read",
             ViolationKind::QuorumNotMet => "quorum-not-met",
+            ViolationKind::Unordered => "unordered",
             ViolationKind::NotLinearizable => "not-linearizable",
             ViolationKind::Unavailable => "unavailable",
         }

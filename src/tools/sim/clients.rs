@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sloop_hedging::attempts::is_ordinary_write;
 use sloop_wire::message::{
     Delete, Expiry, FieldChange, Get, Outcome, Patch, PatchTtl, Put, ReadResult, Reply, Request, RequestOptions,
     SendTime, WriteMode, WriteResult,
@@ -14,6 +15,7 @@ use sloop_wire::ring::Ring;
 use sloop_wire::types::{Instant, Key, OperationId, Value};
 
 use crate::assumptions;
+use crate::bundled::BundledWrite;
 use crate::call::{RECONNECT_DELAY, decode_reply, on_reply, send_to_node};
 use crate::cluster::Env;
 use crate::consumer::Consumer;
@@ -69,6 +71,8 @@ struct Client {
     /// Recent writes with an operation id, newest first.
     retryable: VecDeque<Request>,
     planned: VecDeque<Planned>,
+    /// The write of which the request in flight is an attempt, if it is made like those of the bundled clients.
+    bundled: Option<BundledWrite>,
 }
 
 /// A follow-up request that a client has scheduled.
@@ -193,6 +197,7 @@ impl Clients {
         let max_delay = 2 * env.config.network_latency + env.endpoints[node].extra_latency;
         self.in_transit_until = self.in_transit_until.max(env.now + max_delay);
         env.coverage.hit(CoveragePoint::HangUp);
+        self.clients[client].bundled = None;
         self.finish_request(client, number, Err(CoveragePoint::TimedOut), env);
         Some(client)
     }
@@ -278,7 +283,29 @@ impl Clients {
             None if env.rng.per_mille(env.config.linearizable) => self.registers.random_request(client, env),
             None => self.request_for(client, random_key(env), env),
         };
+        if is_ordinary_write(&request) && !request.options().retry && env.rng.per_mille(400) {
+            return self.send_bundled(client, node, request, env);
+        }
         self.send(client, node, request, env);
+    }
+
+    /// Makes a write as the bundled clients do, starting at `node`.
+    pub(super) fn send_bundled(&mut self, client: usize, node: NodeIndex, mut request: Request, env: &mut Env) {
+        if let Some(operation @ None) = request.operation_mut() {
+            self.last_value += 1;
+            *operation = Some(OperationId::new(format!("o{}", self.last_value)).expect("a short id"));
+        }
+        self.send_attempt(client, node, BundledWrite::new(request, node, env), env);
+    }
+
+    fn send_attempt(&mut self, client: usize, node: NodeIndex, write: BundledWrite, env: &mut Env) {
+        let (request, timeout) = write.attempt(env);
+        self.send(client, node, request, env);
+        let max_delay = 2 * env.config.network_latency + env.endpoints[node].extra_latency;
+        self.in_transit_until = self.in_transit_until.max(env.now + max_delay);
+        let state = &mut self.clients[client];
+        state.bundled = Some(write);
+        env.schedule(timeout, Event::Client(client, ClientEvent::Timeout(state.calls)));
     }
 
     /// Schedules the follow-ups of a request for an ordinary key. If the outcome of a write is unknown, the client
@@ -345,9 +372,16 @@ impl Clients {
 
     fn finish_request(&mut self, client: usize, number: u64, outcome: Result<Outcome, CoveragePoint>, env: &mut Env) {
         let state = &mut self.clients[client];
-        let Some((_, request, node)) = state.pending.take_if(|(pending, ..)| *pending == number) else { return };
-        self.finished_calls += 1;
+        let Some((_, mut request, node)) = state.pending.take_if(|(pending, ..)| *pending == number) else { return };
         on_reply(env, CallId { client, number }, &outcome);
+        if let Some(mut write) = state.bundled.take() {
+            if let Some(next) = write.on_outcome(node, outcome.as_ref().ok(), env) {
+                env.checker.history.automatic_attempts.insert(CallId { client, number: number + 1 });
+                return self.send_attempt(client, next, write, env);
+            }
+            request = write.into_request();
+        }
+        self.finished_calls += 1;
         if let Ok(Ok(Reply::Read(ReadResult { context, .. }) | Reply::Write(WriteResult { context, .. }))) = &outcome {
             let key = request.key().expect("only a listing has no key").clone();
             let contexts = state.contexts.entry(key).or_default();

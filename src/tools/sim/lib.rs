@@ -42,6 +42,7 @@ mod checker;
 mod trace_format;
 mod cluster;
 mod registers;
+mod bundled;
 mod call;
 mod lister;
 mod consumer;

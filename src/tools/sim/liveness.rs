@@ -131,11 +131,17 @@ fn has_quorum(cluster: &Cluster, core: &[NodeIndex], view: &View, layout: &Layou
         let index = cluster.env.index_of(**id).filter(|index| core.contains(index));
         index.is_some_and(|index| cluster.has_its_data(index))
     };
+    // A patch is never hedged, so its outcome is unknown if it is forwarded to a node that has failed unnoticed.
+    let is_healthy_coordinator = if view.layout.is_replica(view.me, partition) {
+        is_healthy(&&view.me)
+    } else {
+        view.layout.replicas(partition).all(|replica| is_healthy(&&replica))
+    };
     let [replicas, fallbacks] = [replicas, fallbacks].map(|nodes| nodes.iter().filter(is_healthy).count() as u8);
     match request {
         _ if request.key().is_some_and(|key| key.is_linearizable()) => replicas > n / 2,
         Request::Delete(Delete { mode: WriteMode::Blind, .. }) => replicas >= r && replicas + fallbacks >= w,
-        Request::Patch(patch) if patch.removes() && replicas == 0 => false,
+        Request::Patch(patch) if !is_healthy_coordinator || (patch.removes() && replicas == 0) => false,
         Request::Put(_) | Request::Patch(_) | Request::Delete(_) => replicas + fallbacks >= w,
         Request::ListKeys(_) if options.quorum == 0 => replicas >= r.max(n.div_ceil(2)),
         _ => replicas >= r,

@@ -5,8 +5,12 @@
 //! request must succeed from the moment at which docs/concepts/guarantees.md calls its nodes healthy.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_hedging::attempts::is_ordinary_write;
+use sloop_replication::quorum::Quorums;
+use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::message::{Expiry, Put, Request, RequestOptions, WriteMode};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key};
@@ -99,6 +103,9 @@ pub(super) fn serve_through_outages(world: &mut World) {
         while world.cluster.env.now < until && world.run(THINK_TIME) {
             let healthy = links.healthy_nodes(&mut world.cluster);
             send_requests(world, &healthy, true);
+            if world.cluster.env.rng.per_mille(150) {
+                write_in_order(world, &healthy);
+            }
             let mut running = world.cluster.env.serving();
             running.retain(|node| world.cluster.nodes[*node].is_healthy());
             send_requests(world, &running, false);
@@ -133,6 +140,34 @@ fn send_requests(world: &mut World, nodes: &[NodeIndex], must_succeed: bool) {
     }
     let _elapsed = world.wait(Duration::MAX, |world| world.clients.are_done());
     world.cluster.env.checker.history.must_succeed = false;
+}
+
+/// Lets each client make a write as the bundled clients do, starting at any replica, if a majority of the replicas is
+/// `healthy`. The write must then not settle for a sloppy quorum.
+fn write_in_order(world: &mut World, healthy: &[NodeIndex]) {
+    let Some(view) = healthy.first().and_then(|node| world.cluster.nodes[*node].view()) else { return };
+    let layout = Arc::clone(&view.layout);
+    let quorums = Quorums::of(&layout);
+    if quorums.w <= quorums.n / 2 || quorums.is_local_write(0) {
+        return;
+    }
+    world.cluster.env.checker.history.reaches_majority = true;
+    for client in 0..world.cluster.env.config.clients {
+        let mut request = liveness::random_request(world, client, DEFAULT_TIMEOUT);
+        let options = request.options_mut().expect("the request has options");
+        options.quorum = 0;
+        options.strict = true;
+        if is_ordinary_write(&request) && liveness::can_serve(&world.cluster, healthy, healthy[0], &request) {
+            request.options_mut().expect("a write has options").strict = false;
+            let env = &mut world.cluster.env;
+            let replicas = layout.replicas(request.partition(env.ring())).filter_map(|replica| env.index_of(replica));
+            let replicas = Vec::from_iter(replicas.filter(|replica| env.is_serving(*replica)));
+            let node = env.rng.pick(&replicas);
+            world.clients.send_bundled(client, node, request, env);
+        }
+    }
+    let _elapsed = world.wait(Duration::MAX, |world| world.clients.are_done());
+    world.cluster.env.checker.history.reaches_majority = false;
 }
 
 /// Writes so many keys of a partition through a node that their hints take longer than a node has to become healthy.

@@ -37,7 +37,8 @@ pub(super) fn request(request: &Request) -> String {
         }
         Request::Patch(patch) => {
             format!(
-                "patch {} {:?} {:?}{}{}",
+                "{} {} {:?} {:?}{}{}",
+                if patch.is_lookup { "look up" } else { "patch" },
                 patch.key,
                 patch.changes,
                 patch.ttl,

@@ -79,8 +79,10 @@ fn project(field: Option<&Field>, counter: Option<&Counter<'_>>, operations: &[O
     let is_counter = counter.is_some();
     let written_by = |patch: &Patch| patch.writes().find(|(other, _)| Some(other) == field).map(|(_, value)| value);
     let patch_ids = BTreeSet::from_iter(patches(operations).map(|(operation, _)| operation.id));
-    let resent = patches(operations)
-        .filter(|(operation, _)| !matches!(operation.outcome, Outcome::Written { retried: false, .. }));
+    let resent = patches(operations).filter(|(operation, _)| match operation.outcome {
+        Outcome::Written { retried, .. } => retried,
+        _ => !operation.options.at_most_once,
+    });
     let resent = BTreeSet::from_iter(resent.filter_map(|(_, patch)| written_by(patch)));
     let project = |operation: &Operation| {
         let action = match &operation.action {
@@ -181,6 +183,21 @@ mod tests {
         assert_eq!(verdict(false, &[a, b, ("field", "c", "1"), count("17")]), ["resurrected"]);
         assert_eq!(verdict(false, &[a, ("field", "b", "2"), count("17")]), ["fractured-read"]);
         assert_eq!(verdict(false, &[]), ["missed-write"; 4]);
+    }
+
+    #[test]
+    fn add_with_an_unknown_outcome_counts_at_most_once() {
+        let violations = |at_most_once: bool, count: u8| {
+            let text = r#"{"sloop":"history","format":3}
+                {"at":1,"op":[1,1],"begin":"patch","key":"k","patch":{"add":{"n":1}},"atMostOnce":ONCE}
+                {"at":2,"op":[1,1],"end":"unknown"}
+                {"at":3,"op":[1,2],"begin":"read","key":"k"}
+                {"at":4,"op":[1,2],"end":"read","versions":[{"counter":"n","value":"COUNT"}]}"#
+                .replace("ONCE", &at_most_once.to_string())
+                .replace("COUNT", &count.to_string());
+            crate::check(&jsonl::read("test", (text + "\n").as_bytes()).unwrap()).len()
+        };
+        assert_eq!([violations(true, 1), violations(true, 2), violations(false, 2)], [0, 1, 0]);
     }
 
     /// Checks patches, each with its start and end in seconds, and a get at `read_at` that returns this count of `n`.

@@ -106,6 +106,10 @@ struct EventJson {
     region: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     must_succeed: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    reaches_majority: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    at_most_once: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -171,6 +175,8 @@ impl EventJson {
             strict: self.strict,
             region: self.region.clone(),
             must_succeed: self.must_succeed,
+            reaches_majority: self.reaches_majority,
+            at_most_once: self.at_most_once,
         }
     }
 }
@@ -198,8 +204,19 @@ pub fn encode_event(time: Timestamp, event: &Event) -> String {
 fn begin_json(id: OpId, key: &Key, action: &Action, options: &Options) -> EventJson {
     let (key, key_hex) = text_or_hex(key.as_bytes());
     let op = Some((id.client, id.number));
-    let Options { quorum, strict, region, must_succeed } = options.clone();
-    let json = EventJson { op, key, key_hex, quorum, strict, region, must_succeed, ..EventJson::default() };
+    let Options { quorum, strict, region, must_succeed, reaches_majority, at_most_once } = options.clone();
+    let json = EventJson {
+        op,
+        key,
+        key_hex,
+        quorum,
+        strict,
+        region,
+        must_succeed,
+        reaches_majority,
+        at_most_once,
+        ..EventJson::default()
+    };
     match action {
         Action::Call(request) => EventJson { call: Some(request.clone()), ..json },
         Action::Patch(patch) => EventJson { begin: Some(BeginJson::Patch), patch: Some(patch.clone()), ..json },

@@ -128,8 +128,9 @@ fn outcomes() -> impl Strategy<Value = Outcome> {
 
 fn events() -> impl Strategy<Value = Event> {
     let keys = proptest::collection::vec(any::<u8>(), 1..40).prop_map(|bytes| Key::new(bytes).unwrap());
-    let options = any::<(u8, bool, Option<String>, bool)>()
-        .prop_map(|(quorum, strict, region, must_succeed)| Options { quorum, strict, region, must_succeed });
+    let options = any::<(u8, bool, Option<String>, bool)>().prop_map(|(quorum, strict, region, must_succeed)| {
+        Options { quorum, strict, region, must_succeed, reaches_majority: strict, at_most_once: !must_succeed }
+    });
     let begin = (ids(), keys, actions(), options).prop_map(|(id, key, action, options)| Event::Begin {
         id,
         key,

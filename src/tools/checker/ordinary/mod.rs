@@ -199,6 +199,10 @@ impl<'a> Write<'a> {
 
     fn check_quorum(&self, key: &Key) -> Option<Violation> {
         let AchievedLevel { quorum, replicas, fallbacks, .. } = self.level;
+        if self.operation.options.reaches_majority && replicas < quorum {
+            let message = format!("was acknowledged by {replicas} of {quorum} replicas, but could reach a majority");
+            return Some(Violation::new(key, ViolationKind::Unordered, self.operation, [], message));
+        }
         let nodes = if self.operation.options.strict { replicas } else { replicas.saturating_add(fallbacks) };
         (nodes < quorum).then(|| {
             let message = format!("was acknowledged by {nodes} of {quorum} required nodes");

@@ -174,6 +174,8 @@ fn every_value_needs_a_write() {
 fn request_options_are_enforced() {
     let strict = Options { strict: true, ..Options::default() };
     assert_pair(&[], put(0).level(SLOPPY), put(0).level(SLOPPY).options(strict), QuorumNotMet);
+    let ordered = || put(0).options(Options { reaches_majority: true, ..Options::default() });
+    assert_pair(&[], ordered(), ordered().level(SLOPPY), ViolationKind::Unordered);
     let failed = || put(0).outcome(Outcome::Rejected);
     assert_pair(&[], failed(), failed().options(Options { must_succeed: true, ..Options::default() }), Unavailable);
 }

@@ -346,7 +346,7 @@ impl Worker {
     /// Records the invocation of an operation that is about to be sent.
     pub(crate) fn begin(&mut self, key: &Key, kind: &'static str, action: Action, quorum: u8) -> PendingOp {
         let op = self.new_op(kind);
-        let options = Options { quorum, ..Options::default() };
+        let options = Options { quorum, at_most_once: matches!(action, Action::Patch(_)), ..Options::default() };
         self.report(Report::Event(op.started, Event::Begin { id: op.id, key: key.clone(), action, options }));
         op
     }
@@ -359,9 +359,8 @@ impl Worker {
 
     fn end_write(&self, op: &PendingOp, result: Result<WriteResult>) -> Result<WriteResult> {
         let written = result.inspect_err(|error| self.fail(op, error))?;
-        let retried = written.incomplete || written.deduplicated;
         self.report_sample(op, op.sample(OpResult::Written), None);
-        self.end(op, Outcome::Written { level: written.quorum.into(), retried });
+        self.end(op, Outcome::Written { level: written.quorum.into(), retried: written.incomplete });
         Ok(written)
     }
 

@@ -4,7 +4,7 @@
 #[cfg(test)]
 mod forgery;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,6 +27,10 @@ pub(crate) struct History {
     pub timeline: Timeline,
     /// Whether the requests that clients send now must succeed.
     pub must_succeed: bool,
+    /// Whether the writes that clients make now can reach a coordinator with a majority, and look for it.
+    pub reaches_majority: bool,
+    /// The requests about to be sent that are a client library's further attempts, and not the caller's own repeats.
+    pub automatic_attempts: BTreeSet<CallId>,
     /// Whether the median of the members' wall clocks has jumped backwards.
     pub was_median_clock_set_back: bool,
     /// Whether a monotonic clock has stood still, after which staleness bounds are not guaranteed.
@@ -52,6 +56,8 @@ struct Attempts {
     /// Number of attempts that have run exactly once.
     applied: u32,
     finished: u32,
+    /// Number of times that the caller itself has sent the operation.
+    calls: u32,
 }
 
 /// A request whose client has received a reply, or has given up.
@@ -70,6 +76,8 @@ impl History {
         History {
             timeline,
             must_succeed: false,
+            reaches_majority: false,
+            automatic_attempts: BTreeSet::new(),
             was_median_clock_set_back: false,
             have_clocks_stopped: false,
             ring,
@@ -92,7 +100,9 @@ impl History {
             log.operations.push((begin(caller, now, log.action(request)), attempts));
             log.operations.len() - 1
         });
-        log.operations[index].1.uncertain += 1;
+        let attempts = &mut log.operations[index].1;
+        attempts.uncertain += 1;
+        attempts.calls += u32::from(!self.automatic_attempts.remove(&caller));
         self.in_flight.insert(caller, index);
     }
 
@@ -111,7 +121,11 @@ impl History {
             quorum: request.options().quorum,
             strict: request.options().strict,
             region: region.map(str::to_owned),
-            must_succeed: self.must_succeed && !has_time_gone_back,
+            // A patch that a cut-off node may have stored has an unknown outcome.
+            must_succeed: (self.must_succeed && !has_time_gone_back)
+                || (self.reaches_majority && !matches!(request, Request::Patch(_))),
+            reaches_majority: self.reaches_majority,
+            at_most_once: false,
         };
         if let Request::ListKeys(list) = request {
             let listing = Operation { options, end: Timestamp(now.0), ..begin(caller, started_at, Action::List) };
@@ -186,9 +200,11 @@ impl History {
             let mut operations = vec![];
             for (operation, attempts) in &log.operations {
                 let mut operation = operation.clone();
+                let is_single_patch = matches!(operation.action, Action::Patch(_)) && attempts.calls == 1;
+                operation.options.at_most_once = is_single_patch;
                 match &mut operation.outcome {
                     checker::Outcome::Written { retried, .. } => {
-                        *retried = attempts.uncertain > 0 || attempts.applied > 1;
+                        *retried = !is_single_patch && (attempts.uncertain > 0 || attempts.applied > 1);
                     }
                     outcome @ checker::Outcome::Unknown if attempts.uncertain == 0 => {
                         *outcome = checker::Outcome::Rejected;

@@ -291,6 +291,15 @@ const _: () = assert!(is_ascending(&[DEDUP_WINDOW, TOMBSTONE_GRACE]));
 const _: () = assert!(is_ascending(&[FIRST_ANNOUNCEMENT_DELAY, RECOMPARE_DELAY, LEAF_MISMATCH_TIMEOUT]));
 const _: () = assert!(is_ascending(&[MIN_CUTOFF_MARGIN, MAX_CUTOFF_MARGIN, RECENT_CHANGE_RETENTION]));
 const _: () = assert!(is_ascending(&[MIN_BALLOT_DELAY, MAX_BALLOT_DELAY]));
+/// Number of floors from which a key is swept. Fewer take under a kilobyte, which is not worth a round.
+pub const MIN_SWEPT_FLOORS: usize = 100;
+
+/// Maximum number of actors in a round for floors. The others wait for the next.
+pub const MAX_SWEPT_ACTORS: usize = MAX_ROUND_KEYS;
+
+/// Number of keys whose closed sums a shard remembers. Each is needed only until the key's next write.
+pub const MAX_SWEPT_KEYS: usize = 16;
+
 const _: () = assert!(MAX_ROUND_KEYS <= MAX_PAGE_ENTRIES);
 const _: () = assert!(DEFAULT_REPLICATION_FACTOR <= MAX_REPLICATION_FACTOR);
 

@@ -74,11 +74,13 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
         ServerError::Context(ContextError::Format { format }) => (11, format.into(), 0),
         ServerError::Context(ContextError::WrongCluster) => (12, 0, 0),
         ServerError::Context(ContextError::WrongKey) => (13, 0, 0),
+        ServerError::Context(ContextError::TooManyCounters) => (14, 0, 0),
         ServerError::VersionLimit(VersionLimit::Siblings { siblings, max }) => (20, siblings as u64, max as u64),
         ServerError::VersionLimit(VersionLimit::Bytes { bytes, max }) => (21, bytes as u64, max as u64),
         ServerError::VersionLimit(VersionLimit::Clock { entries, max }) => (22, entries as u64, max as u64),
         ServerError::VersionLimit(VersionLimit::Fields { fields, max }) => (23, fields as u64, max as u64),
         ServerError::VersionLimit(VersionLimit::FieldBytes { bytes, max }) => (24, bytes as u64, max as u64),
+        ServerError::VersionLimit(VersionLimit::RemovedCounters { floors, max }) => (25, floors as u64, max as u64),
         ServerError::OperationReused => (30, 0, 0),
         ServerError::QuorumImpossible { requested, replication_factor } => {
             (31, requested.into(), replication_factor.into())
@@ -137,11 +139,13 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         11 => ContextError::Format { format: checked_narrow(first)? }.into(),
         12 => ContextError::WrongCluster.into(),
         13 => ContextError::WrongKey.into(),
+        14 => ContextError::TooManyCounters.into(),
         20 => VersionLimit::Siblings { siblings: size(first), max: size(second) }.into(),
         21 => VersionLimit::Bytes { bytes: size(first), max: size(second) }.into(),
         22 => VersionLimit::Clock { entries: size(first), max: size(second) }.into(),
         23 => VersionLimit::Fields { fields: size(first), max: size(second) }.into(),
         24 => VersionLimit::FieldBytes { bytes: size(first), max: size(second) }.into(),
+        25 => VersionLimit::RemovedCounters { floors: size(first), max: size(second) }.into(),
         30 => ServerError::OperationReused,
         31 => ServerError::QuorumImpossible {
             requested: checked_narrow(first)?,

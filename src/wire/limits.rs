@@ -33,6 +33,10 @@ pub const MAX_FIELDS: usize = 1_000;
 /// Maximum total size of the names and values of those fields, in bytes. A count takes 8 bytes.
 pub const MAX_FIELDS_BYTES: usize = 1024 * 1024;
 
+/// Maximum number of removed sums that a key may remember when it gets a new counter. A counter has a sum for each node
+/// that has added to it, so this leaves room for removing all counters of a key several times while a node is down.
+pub const MAX_REMOVED_SUMS: usize = 20 * MAX_FIELDS;
+
 /// Maximum length of a field name in bytes of UTF-8. It fits an email address or a file name.
 pub const MAX_FIELD_NAME_BYTES: usize = 255;
 

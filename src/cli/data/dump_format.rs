@@ -154,7 +154,7 @@ pub(super) fn values(entry: &Entry) -> Vec<SavedValue> {
         field: sibling.field.clone(),
         value: sibling.value.clone(),
         expires_at: match &sibling.field {
-            Some(field) if field.is_counter || sibling.expires_at == key_expiry => None,
+            Some(_) if sibling.expires_at == key_expiry => None,
             _ => sibling.expires_at,
         },
     };

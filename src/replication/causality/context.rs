@@ -2,11 +2,12 @@
 //! *context token*, and send it back with their next write.
 //!
 //! ```text
-//! format u8 (1 or 2), cluster u32, key u32, logical_time u64,
+//! format u8 (1 to 4), cluster u32, key u32, logical_time u64,
 //! count u32, and for each: actor u64, after u64, through u64   dots that the client has seen
 //! count u32, and for each: operation u64, logical_time u64     replaced operations
 //! count u32, and for each: operation u64, is_retry u8          operations of the visible versions
-//! count u32, and for each: actor u64, counter u64              awaited dots, only in format 2
+//! count u32, and for each: actor u64, counter u64              awaited dots, from format 2 on
+//! removals, as in a version (encoding.rs)                      only in format 3; format 4 had no room for them
 //! mac u64
 //! ```
 //! Numbers are little-endian. A write merges its context into the stored history, so a client must not be able to
@@ -19,17 +20,22 @@ use std::hash::Hasher;
 
 use bytes::{Buf, BufMut, Bytes};
 use siphasher::sip::SipHasher13;
+use sloop_wire::codec::Reader;
 use sloop_wire::limits::{MAX_CLOCK_ENTRIES, MAX_CONTEXT_BYTES, MAX_SIBLINGS};
 use sloop_wire::message::ContextError;
 use sloop_wire::types::{ActorId, Dot, Key};
 use smallvec::{SmallVec, smallvec};
 
-use super::{CausalHistory, DotRange, OperationHash, ReplacedRetry, VersionSet};
+use super::encoding::{get_removals, put_removals};
+use super::{CausalHistory, DotRange, OperationHash, Removals, ReplacedRetry, VersionSet};
 use crate::limits::MAX_REPLACED_OPERATIONS;
 
 const FORMAT: u8 = 1;
 /// The format of a token with awaited dots, which needs cluster version 4.
 const FORMAT_WITH_AWAITED: u8 = 2;
+/// The formats of a token with [`Removals`], and of one in which they did not fit. Both need cluster version 5.
+const FORMAT_WITH_REMOVALS: u8 = 3;
+const FORMAT_FOR_READS: u8 = 4;
 const RANGE_BYTES: usize = 24;
 const REPLACED_BYTES: usize = 16;
 const VISIBLE_BYTES: usize = 9;
@@ -92,7 +98,7 @@ impl fmt::Debug for ContextKey {
 }
 
 /// The versions of one key that a client has read. A write with this context replaces exactly those versions.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Context {
     /// The dots and replaced operations that the client has seen.
     pub(super) history: CausalHistory,
@@ -102,6 +108,24 @@ pub struct Context {
     pub(super) visible: SmallVec<[VisibleOperation; 1]>,
     /// Dots that a read with the context waits for, but that a write with it does not replace.
     pub(super) awaited: Vec<Dot>,
+    /// What a write with the context leaves in place of the sums and the TTL that were read. `None` if that did not fit
+    /// into the token, which then serves only for reads.
+    pub(super) removals: Option<Removals>,
+}
+
+impl Default for Context {
+    fn default() -> Context {
+        let (history, visible, removals) = (CausalHistory::default(), SmallVec::new(), Some(Removals::default()));
+        Context { history, logical_time: 0, visible, awaited: Vec::new(), removals }
+    }
+}
+
+/// The parts that follow the visible operations in a token.
+#[derive(Clone, Copy)]
+pub(super) enum Extension<'a> {
+    None,
+    /// The format, the awaited dots, and the encoded removals if the format has them.
+    Some(u8, &'a [Dot], &'a [u8]),
 }
 
 /// The operation of a version that a client has read.
@@ -133,7 +157,8 @@ impl Context {
 
     /// Returns the encoded size of all entries, in bytes.
     pub fn bytes(&self) -> usize {
-        entries_bytes(&self.history, &self.visible) + DOT_BYTES * self.awaited.len()
+        let removals = self.removals.as_ref().map_or(0, Removals::bytes);
+        entries_bytes(&self.history, &self.visible) + DOT_BYTES * self.awaited.len() + removals
     }
 
     /// Returns the history of a write at `logical_time` that replaces everything the client has read.
@@ -148,19 +173,20 @@ impl Context {
     /// earlier attempts created, and `logical_time` is the highest logical time among those versions. `duplicates` is
     /// empty if another write has replaced them, and the context then needs [`Context::awaiting_replaced_dots`].
     pub fn for_deduplicated_retry(
-        self,
+        mut self,
         operation: OperationHash,
         logical_time: u64,
         duplicates: impl IntoIterator<Item = Dot>,
     ) -> Context {
         let duplicates: Vec<Dot> = duplicates.into_iter().collect();
+        let removals = self.removals.take();
         let mut history = self.into_history(logical_time);
         for duplicate in &duplicates {
             history.insert(DotRange::single(*duplicate));
         }
         let history = fit_in_token(&history, duplicates).into_owned();
         let visible = smallvec![VisibleOperation { operation, is_retry: true }];
-        Context { history, logical_time, visible, awaited: Vec::new() }
+        Context { history, logical_time, visible, awaited: Vec::new(), removals }
     }
 
     /// Makes reads wait for the last dot of each actor that `versions` has replaced. These stand in for a replaced
@@ -178,7 +204,21 @@ impl Context {
 
     /// Encodes the context as an authenticated token for a client.
     pub fn encode(&self, context_key: ContextKey, key: &Key) -> Bytes {
-        encode_token(context_key, key, &self.history, self.logical_time, &self.visible, &self.awaited)
+        let history = fit_in_token(&self.history, []);
+        let encode = |extension| encode_token(context_key, key, &history, self.logical_time, &self.visible, extension);
+        let mut encoded = Vec::new();
+        let token = match &self.removals {
+            Some(removals) if !removals.is_empty() => {
+                encoded.reserve(16 + 8 * removals.floors().len());
+                put_removals(&mut encoded, removals);
+                Some(encode(Extension::Some(FORMAT_WITH_REMOVALS, &self.awaited, &encoded)))
+            }
+            Some(_) if self.awaited.is_empty() => return encode(Extension::None),
+            Some(_) => return encode(Extension::Some(FORMAT_WITH_AWAITED, &self.awaited, &[])),
+            None => None,
+        };
+        let token = token.filter(|token| token.len() <= MAX_CONTEXT_BYTES);
+        token.unwrap_or_else(|| encode(Extension::Some(FORMAT_FOR_READS, &self.awaited, &[])))
     }
 
     /// Authenticates and decodes a token that a client has sent.
@@ -231,7 +271,7 @@ impl TokenParts<'_> {
         let (body, mut mac) = token.split_at(token.len() - MAC_BYTES);
         let mut entries = body;
         let format = entries.get_u8();
-        if !matches!(format, FORMAT | FORMAT_WITH_AWAITED) {
+        if !(FORMAT..=FORMAT_FOR_READS).contains(&format) {
             return Err(ContextError::Format { format });
         }
         let cluster = entries.get_u32_le();
@@ -258,11 +298,11 @@ pub(super) fn encode_token(
     history: &CausalHistory,
     logical_time: u64,
     visible: &[VisibleOperation],
-    awaited: &[Dot],
+    extension: Extension,
 ) -> Bytes {
     let visible = &visible[..visible.len().min(MAX_VISIBLE)];
     let mut out = Vec::with_capacity(FIXED_BYTES + entries_bytes(history, visible));
-    out.put_u8(if awaited.is_empty() { FORMAT } else { FORMAT_WITH_AWAITED });
+    out.put_u8(if let Extension::Some(format, ..) = extension { format } else { FORMAT });
     let fingerprints = u64::from(context_key.fingerprint) | u64::from(key_fingerprint(key)) << 32;
     out.put_slice([fingerprints, logical_time].map(u64::to_le_bytes).as_flattened());
     let count = |count: usize| u32::try_from(count).expect("2^32 entries do not fit in memory");
@@ -279,11 +319,13 @@ pub(super) fn encode_token(
         out.put_u64_le(operation.0);
         out.put_u8(u8::from(*is_retry));
     }
-    if !awaited.is_empty() {
+    if let Extension::Some(_, awaited, removals) = extension {
+        out.reserve(4 + DOT_BYTES * awaited.len() + removals.len() + MAC_BYTES);
         out.put_u32_le(count(awaited.len()));
         for dot in awaited {
             out.put_slice([dot.actor.0, dot.counter].map(u64::to_le_bytes).as_flattened());
         }
+        out.put_slice(removals);
     }
     out.put_u64_le(context_key.mac(&out, key));
     out.into()
@@ -325,7 +367,17 @@ fn get_entries(input: &mut &[u8], format: u8) -> Option<Context> {
     if awaited.iter().any(|dot| dot.counter == 0) {
         return None;
     }
-    Some(Context { history, logical_time, visible, awaited })
+    let removals = match format {
+        FORMAT_WITH_REMOVALS => {
+            let mut from = Reader::new(input);
+            let removals = get_removals(&mut from).ok()?;
+            input.advance(input.len() - from.remaining());
+            Some(removals)
+        }
+        FORMAT_FOR_READS => None,
+        _ => Some(Removals::default()),
+    };
+    Some(Context { history, logical_time, visible, awaited, removals })
 }
 
 /// Reads a count followed by that many entries of `bytes` bytes each. Returns `None` if the count exceeds `max` or the

@@ -1,4 +1,5 @@
-//! The value of a counter field, which has an entry for each actor that has added to it.
+//! The value of a counter before cluster version 5, which has an entry for each actor that has added to it. Converting
+//! it would race with removes, so it stays until it is removed, and its count is added to that of the [sums](super::sums).
 //!
 //! ```text
 //! counter = 4 u8, entries in order (actor u64, start u64, clock u64, sum i64)
@@ -97,13 +98,12 @@ impl Counter {
         WallTime(self.0.iter().find(|(id, _)| *id == OFFSET).map_or(0, |(_, offset)| offset.clock))
     }
 
-    pub(super) fn count(&self) -> i64 {
-        self.0.iter().map(|(_, entry)| entry.sum).fold(0, i64::wrapping_add)
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
-    /// Returns the count as clients get it, in decimal.
-    pub(super) fn to_decimal(&self) -> Value {
-        Value::new(self.count().to_string()).expect("a number is a valid value")
+    pub(super) fn count(&self) -> i64 {
+        self.0.iter().map(|(_, entry)| entry.sum).fold(0, i64::wrapping_add)
     }
 
     pub(super) fn encode(&self) -> Result<Value, VersionLimit> {

@@ -12,7 +12,13 @@
 //!                   64 replicas read, 128 field
 //! field    = 1 u8 (a value) or 2 u8 (a counter), name length u16, name
 //!          | 3 u8 (a removed counter), name length u16, name, length varint, entries
-//!          | 4 u8 (the key's lifetime), since varint, until varint; further kinds can extend the format
+//!          | 4 u8 (the key's lifetime), since varint, until varint
+//!          | 5 u8 (a sum), name length u16, name, start varint, started at varint, total
+//!          | 6 u8, removals; further kinds can extend the format
+//! total    = an i128 in 1 to 19 bytes (zigzag, then LEB128)
+//! removals = count varint, actors in order (actor u64, count varint, floors in order);
+//!            count varint, TTLs (before varint, since varint, until varint)
+//! floor    = start minus that of the actor's previous floor varint, through minus start varint, total
 //! versions = varint (twice the number of versions, plus 1 if a history follows), [history], versions in dot order
 //!            An omitted history consists of exactly these versions and all lower dots of their actors.
 //! head     = versions with empty values, total length of the omitted values varint; only in the LSM tree
@@ -38,8 +44,9 @@ use sloop_wire::types::{ActorId, Dot, NodeId, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
 use crate::causality::{
-    AcceptorRecord, Ballot, CausalHistory, DotRange, Floor, KeyTtl, Marker, Operation, OperationHash, OperationResult,
-    Register, ReplacedRetry, Replacement, Verdict, Version, VersionExtras, VersionSet,
+    AcceptorRecord, Ballot, CausalHistory, CounterFloor, DotRange, Floor, KeyTtl, Marker, Operation, OperationHash,
+    OperationResult, Register, Removals, RemovedTtl, ReplacedRetry, Replacement, Sum, Verdict, Version, VersionExtras,
+    VersionSet,
 };
 use crate::limits::{MAX_HINT_OPERATIONS, MAX_REPLACED_OPERATIONS};
 
@@ -57,6 +64,8 @@ const VALUE: u8 = 1;
 const COUNTER: u8 = 2;
 const REMOVED_COUNTER: u8 = 3;
 const KEY_TTL: u8 = 4;
+const SUM: u8 = 5;
+const REMOVALS: u8 = 6;
 
 const VERDICTS: [Verdict; 6] =
     [Verdict::Written, Verdict::Deleted, Verdict::Rejected, Verdict::NotAnInteger, Verdict::Overflow, Verdict::Lost];
@@ -248,19 +257,99 @@ fn put_stored_field(out: &mut impl BufMut, field: &Field, marker: Option<&Marker
             put_varint(out, since.0);
             put_varint(out, until.0);
         }
+        Some(Marker::Sum(Sum { start, started_at, total })) => {
+            out.put_u8(SUM);
+            put_bytes16(out, field.name.as_bytes());
+            put_varint(out, *start);
+            put_varint(out, started_at.0);
+            put_total(out, *total);
+        }
+        Some(Marker::Removals(removals)) => {
+            out.put_u8(REMOVALS);
+            put_removals(out, removals);
+        }
     }
+}
+
+pub(super) fn put_removals(out: &mut impl BufMut, removals: &Removals) {
+    let actors = removals.floors().chunk_by(|left, right| left.actor == right.actor);
+    put_varint(out, actors.clone().count() as u64);
+    for floors in actors {
+        out.put_u64_le(floors[0].actor.0);
+        put_varint(out, floors.len() as u64);
+        let mut previous = 0;
+        for &CounterFloor { start, through, total, .. } in floors {
+            put_varint(out, start - previous);
+            put_varint(out, through.wrapping_sub(start));
+            put_total(out, total);
+            previous = start;
+        }
+    }
+    put_varint(out, removals.ttls().len() as u64);
+    for RemovedTtl { before, lifetime } in removals.ttls() {
+        for number in [*before, lifetime.since.0, lifetime.until.0] {
+            put_varint(out, number);
+        }
+    }
+}
+
+pub(super) fn get_removals(from: &mut Reader) -> Result<Removals> {
+    let mut floors = Vec::new();
+    for _ in 0..from.varint_count("actors", UNLIMITED, 8 + 1)? {
+        let actor = ActorId(from.u64("actor")?);
+        let mut start = 0_u64;
+        for _ in 0..from.varint_count("floors", UNLIMITED, 3)? {
+            start = start.wrapping_add(from.varint("start")?);
+            let through = start.wrapping_add(from.varint("through")?);
+            floors.push(CounterFloor { actor, start, through, total: get_total(from)? });
+        }
+    }
+    let mut ttls = Vec::new();
+    for _ in 0..from.varint_count("TTLs", UNLIMITED, 3)? {
+        ttls.push(RemovedTtl { before: from.varint("before")?, lifetime: get_lifetime(from)? });
+    }
+    Ok(Removals::new(floors, ttls))
+}
+
+fn get_lifetime(from: &mut Reader) -> Result<KeyTtl> {
+    Ok(KeyTtl { since: WallTime(from.varint("since")?), until: WallTime(from.varint("until")?) })
+}
+
+fn put_total(out: &mut impl BufMut, total: i128) {
+    let mut rest = ((total << 1) ^ (total >> 127)).cast_unsigned();
+    while rest >= 0x80 {
+        out.put_u8(rest as u8 | 0x80);
+        rest >>= 7;
+    }
+    out.put_u8(rest as u8);
+}
+
+fn get_total(from: &mut Reader) -> Result<i128> {
+    let mut zigzag = 0_u128;
+    for shift in (0..u128::BITS).step_by(7) {
+        let byte = from.u8("total")?;
+        zigzag |= u128::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Ok((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed());
+        }
+    }
+    Err(unknown_tag("length of a total", u128::BITS.div_ceil(7)))
 }
 
 fn get_stored_field(from: &mut Reader, has_value: bool) -> Result<(Option<Field>, Option<Box<Marker>>)> {
     let kind = from.u8("kind of field")?;
-    let name = if kind == KEY_TTL { "" } else { from.str("field name", MAX_FIELD_NAME_BYTES)? };
-    let field = Field { name: name.into(), is_counter: matches!(kind, COUNTER | REMOVED_COUNTER) };
+    let name = if matches!(kind, KEY_TTL | REMOVALS) { "" } else { from.str("field name", MAX_FIELD_NAME_BYTES)? };
+    let field = Field { name: name.into(), is_counter: matches!(kind, COUNTER | REMOVED_COUNTER | SUM | REMOVALS) };
     let marker = match kind {
         VALUE | COUNTER => return Ok((Some(field), None)),
         REMOVED_COUNTER if !has_value => Marker::RemovedCounter(get_value(from)?),
-        KEY_TTL if !has_value => {
-            Marker::KeyTtl(KeyTtl { since: WallTime(from.varint("since")?), until: WallTime(from.varint("until")?) })
-        }
+        KEY_TTL if !has_value => Marker::KeyTtl(get_lifetime(from)?),
+        SUM => Marker::Sum(Sum {
+            start: from.varint("start")?,
+            started_at: WallTime(from.varint("started at")?),
+            total: get_total(from)?,
+        }),
+        REMOVALS if !has_value => Marker::Removals(get_removals(from)?),
         _ => return Err(unknown_tag("kind of field", kind)),
     };
     Ok((Some(field), Some(Box::new(marker))))

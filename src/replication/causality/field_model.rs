@@ -7,12 +7,16 @@ use sloop_wire::message::{FieldChange, Patch};
 use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 use super::encoding::{decode_versions, encode_versions};
-use super::{Operation, PatchWrite, Supersedes, VersionSet, Write};
+use super::{Context, ContextKey, Operation, PatchWrite, Replaced, Supersedes, VersionSet, Write, WriteEnvironment};
+use crate::ids::ClusterVersion;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
 /// Step `i` adds 2^i, so a count names its adds.
-const MAX_STEPS: usize = 62;
+const MAX_STEPS: usize = 61;
+
+/// What the counter has from before cluster version 5.
+const OLD_COUNT: i64 = 1 << MAX_STEPS;
 
 #[derive(Clone, Default)]
 struct Replica {
@@ -20,12 +24,9 @@ struct Replica {
     /// The sets that the replica knows of, by name and step, and those of them that were replaced.
     sets: BTreeSet<(String, String)>,
     replaced: BTreeSet<(String, String)>,
-    /// The adds that it knows of.
+    /// The adds that it knows of, and those that a remove has seen.
     added: i64,
-    /// The step of the latest remove of the counter that it knows of, and the adds that this had seen.
-    latest_remove: (usize, i64),
-    /// Whether it knows of a delete with a context, which promises no exact count.
-    is_count_unknown: bool,
+    removed: i64,
 }
 
 impl Replica {
@@ -38,14 +39,15 @@ impl Replica {
         self.sets.extend(other.sets.iter().cloned());
         self.replaced.extend(other.replaced.iter().cloned());
         self.added |= other.added;
-        self.latest_remove = self.latest_remove.max(other.latest_remove);
-        self.is_count_unknown |= other.is_count_unknown;
+        self.removed |= other.removed;
     }
 
-    fn remove_counter(&mut self, step: usize) {
-        if self.versions.siblings(WallTime(0)).iter().any(|sibling| sibling.count().is_some()) {
-            self.latest_remove = (step, self.added);
-        }
+    fn with_old_count() -> Replica {
+        let patch = &Patch::new(Key::new("k").expect("a short key"), vec![("n".into(), FieldChange::Add(OLD_COUNT))]);
+        let mut patch = PatchWrite::for_test(patch, delete_at(0, Supersedes::All));
+        patch.environment.version = ClusterVersion::FOURTH;
+        let applied = VersionSet::default().patch(Dot { actor: ActorId(u64::MAX), counter: 1 }, patch);
+        Replica { versions: applied.expect("the key is small").versions, added: OLD_COUNT, ..Replica::default() }
     }
 
     /// Takes two bits of `choices` for each field, and for the counter. Returns the last dot that it has used.
@@ -65,7 +67,7 @@ impl Replica {
         }
         let removes_counter = choices >= 0xd0;
         if removes_counter {
-            self.remove_counter(step);
+            self.removed |= self.added;
         } else {
             self.added |= 1 << step;
         }
@@ -81,19 +83,25 @@ impl Replica {
 
     /// Deletes what `reader` has, or else everything. Returns the last dot that it has used.
     fn delete(&mut self, first: Dot, step: usize, reader: Option<&Replica>) -> Dot {
-        let supersedes = reader.map_or(Supersedes::All, |reader| Supersedes::Seen(reader.versions.context()));
-        let deleted = self.versions.create_and_reset(first, delete_at(step, supersedes), WallTime(0));
-        let (dot, created) = deleted.expect("a delete never fails");
+        let context = |reader: &Replica| {
+            let (context_key, key) = (ContextKey::new(7), Key::new("k").expect("a short key"));
+            let token = reader.versions.context_token(context_key, &key, ClusterVersion::LATEST);
+            Context::decode(&token, context_key, &key).expect("the token is valid")
+        };
+        let supersedes = reader.map(context).map_or(Supersedes::All, Supersedes::Seen);
+        let deleted =
+            self.versions.replace(first, delete_at(step, supersedes), &WriteEnvironment::for_test(WallTime(0)));
+        let Replaced { created, last, .. } = deleted.expect("a delete never fails");
         assert_eq!(self.versions.join(created.delta()), created.versions);
         if let Some(reader) = reader {
             self.replaced.extend(reader.sets.union(&reader.replaced).cloned());
-            self.is_count_unknown = true;
+            self.removed |= reader.added | reader.removed;
         } else {
             self.replaced.extend(self.sets.iter().cloned());
-            self.remove_counter(step);
+            self.removed |= self.added;
         }
         self.versions = created.versions;
-        dot
+        last
     }
 
     fn count(&self) -> i64 {
@@ -107,7 +115,7 @@ impl Replica {
             Some((field.name.to_string(), String::from_utf8_lossy(sibling.value.as_bytes()).into_owned()))
         });
         assert_eq!(BTreeSet::from_iter(values), &self.sets - &self.replaced);
-        assert!(self.is_count_unknown || self.count() == self.added - self.latest_remove.1);
+        assert_eq!(self.count(), self.added & !self.removed);
         let is_present = !self.versions.siblings(WallTime(0)).is_empty();
         assert_eq!(self.versions.head().is_present(WallTime(0)), is_present);
         assert_eq!(self.versions.head().expires_at().is_none(), is_present);
@@ -126,13 +134,13 @@ pub fn run(bytes: &[u8]) {
     let mut replicas = <[Replica; 3]>::default();
     let mut dots = [1, 2, 3].map(|actor| Dot { actor: ActorId(actor), counter: 0 });
     // Any earlier state may still be on its way to a replica, or to a client that will use its context.
-    let mut states = vec![Replica::default()];
+    let mut states = vec![Replica::default(), Replica::with_old_count()];
     for (step, &[kind, argument]) in bytes.as_chunks().0.iter().take(MAX_STEPS).enumerate() {
         let (replica, dot) = (&mut replicas[usize::from(kind % 3)], &mut dots[usize::from(kind % 3)]);
         let earlier = &states[usize::from(argument) % states.len()];
         dot.counter += 1;
         match kind / 3 % 16 {
-            0 => *dot = replica.delete(*dot, step, argument.is_multiple_of(4).then_some(earlier)),
+            0 | 15 => *dot = replica.delete(*dot, step, (!argument.is_multiple_of(4)).then_some(earlier)),
             1 => {
                 *replica = Replica::default();
                 *dot = Dot { actor: ActorId(dot.actor.0 + 3), counter: 0 };

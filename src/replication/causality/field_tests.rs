@@ -1,22 +1,28 @@
 //! Expires keys with fields, and removes counters, on replicas that merge only when a test says so.
 
-use sloop_wire::limits::MAX_FIELDS;
-use sloop_wire::message::{Expiry, FieldChange, Patch, PatchTtl};
+use bytes::Bytes;
+use sloop_wire::limits::{MAX_FIELDS, MAX_REMOVED_SUMS};
+use sloop_wire::message::{ContextError, EditError, Expiry, FieldChange, Patch, PatchTtl, ServerError, VersionLimit};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
 use super::deletion::{Deletion, GcQueue};
 use super::encoding::{decode_versions, encode_versions};
-use super::{PatchWrite, Supersedes, Version, VersionSet, Write};
+use super::{Context, ContextKey, PatchWrite, Removals, Supersedes, Version, VersionSet, Write, WriteEnvironment};
 use crate::ids::ClusterVersion;
 
 struct Replica {
     versions: VersionSet,
     last_dot: Dot,
+    version: ClusterVersion,
 }
 
 fn replicas<const N: usize>() -> [Replica; N] {
+    replicas_at(ClusterVersion::LATEST)
+}
+
+fn replicas_at<const N: usize>(version: ClusterVersion) -> [Replica; N] {
     let dot = |i| Dot { actor: ActorId(1 + i as u64), counter: 0 };
-    std::array::from_fn(|i| Replica { versions: VersionSet::default(), last_dot: dot(i) })
+    std::array::from_fn(|i| Replica { versions: VersionSet::default(), last_dot: dot(i), version })
 }
 
 fn sync(a: &mut Replica, b: &mut Replica) {
@@ -24,7 +30,7 @@ fn sync(a: &mut Replica, b: &mut Replica) {
     b.versions = a.versions.clone();
 }
 
-/// Parses words such as `name=value`, `name+5`, `-name`, `until:30` and `forever`.
+/// Parses words such as `name=value`, `name+5`, `name#5` (sets the count), `-name`, `until:30` and `forever`.
 fn parse(text: &str) -> Patch {
     let mut patch = Patch::new(Key::new("k").unwrap(), Vec::new());
     for word in text.split(' ') {
@@ -32,6 +38,8 @@ fn parse(text: &str) -> Patch {
             patch.changes.push((name.into(), FieldChange::Set(Value::new(value.to_owned()).unwrap())));
         } else if let Some((name, amount)) = word.split_once('+') {
             patch.changes.push((name.into(), FieldChange::Add(amount.parse().unwrap())));
+        } else if let Some((name, count)) = word.split_once('#') {
+            patch.changes.push((name.into(), FieldChange::SetCount(count.parse().unwrap())));
         } else if let Some(name) = word.strip_prefix('-') {
             patch.changes.push((name.into(), FieldChange::Remove));
         } else if let Some(time) = word.strip_prefix("until:") {
@@ -54,22 +62,41 @@ impl Replica {
     }
 
     fn patch_with(&mut self, now: u64, text: &str, adjust: impl FnOnce(&mut PatchWrite)) {
+        self.try_patch(now, text, adjust).unwrap();
+    }
+
+    fn try_patch(&mut self, now: u64, text: &str, adjust: impl FnOnce(&mut PatchWrite)) -> Result<(), ServerError> {
         let patch = parse(text);
         let expires_at = patch.options.expiry.map(|expiry| expiry.resolve(WallTime(now)).unwrap());
         let write = Write { written_at: WallTime(now), expires_at, ..Write::for_test(None, Supersedes::All) };
         let mut write = PatchWrite::for_test(&patch, write);
+        write.environment.version = self.version;
         adjust(&mut write);
-        let applied = self.versions.patch(self.next_dot(), write).unwrap();
+        let applied = self.versions.patch(self.next_dot(), write)?;
         self.last_dot = applied.receipt;
         self.versions = applied.versions;
+        Ok(())
+    }
+
+    fn token(&self) -> Bytes {
+        self.versions.context_token(ContextKey::new(7), &Key::new("k").unwrap(), self.version)
+    }
+
+    fn context(&self) -> Supersedes {
+        Supersedes::Seen(Context::decode(&self.token(), ContextKey::new(7), &Key::new("k").unwrap()).unwrap())
+    }
+
+    fn floors(&self) -> usize {
+        Removals::stored_in(self.versions.as_slice()).floors().len()
     }
 
     fn write(&mut self, now: u64, value: Option<&'static str>, supersedes: Supersedes, expires_at: Option<u64>) {
         let write = Write::for_test(value.map(|value| Value::new(value).unwrap()), supersedes);
         let write = Write { written_at: WallTime(now), expires_at: expires_at.map(WallTime), ..write };
-        let (dot, created) = self.versions.create_and_reset(self.next_dot(), write, WallTime(0)).unwrap();
-        self.last_dot = dot;
-        self.versions = created.versions;
+        let environment = WriteEnvironment { version: self.version, ..WriteEnvironment::for_test(WallTime(now)) };
+        let replaced = self.versions.replace(self.next_dot(), write, &environment).unwrap();
+        self.last_dot = replaced.last;
+        self.versions = replaced.created.versions;
     }
 
     /// Returns what a get shows, after checking that listings and garbage collection agree with it.
@@ -159,8 +186,8 @@ fn value_of_a_put_keeps_its_own_ttl_and_goes_once_it_has_expired() {
 #[test]
 fn ttl_applies_per_field_before_version_4() {
     let [mut a] = replicas();
-    a.patch_with(10, "a=1 n+1 m+1 until:50", |patch| patch.version = ClusterVersion::THIRD);
-    a.patch_with(11, "-m", |patch| patch.version = ClusterVersion::THIRD);
+    a.patch_with(10, "a=1 n+1 m+1 until:50", |patch| patch.environment.version = ClusterVersion::THIRD);
+    a.patch_with(11, "-m", |patch| patch.environment.version = ClusterVersion::THIRD);
     assert!(a.versions.as_slice().iter().all(|version| version.marker().is_none()));
     a.patch(20, "b=1 n+1 until:100");
     assert_eq!([a.get(49), a.get(50), a.get(100)], ["a=1 b=1 n=2", "b=1 n=2", ""]);
@@ -174,12 +201,16 @@ fn count_is_the_sum_of_the_adds_that_the_remove_had_not_seen() {
         |replica| replica.write(30, Some("v"), Supersedes::All, Some(31)),
         |replica| replica.write(30, None, Supersedes::Seen(replica.versions.context()), None),
     ];
-    for remove in removals {
-        let [mut a, mut b] = replicas();
+    // The upgrade is finalized before the first add, before the remove, or not at all.
+    let (old, new) = (ClusterVersion::FOURTH, ClusterVersion::FIFTH);
+    let versions = [(new, new), (old, new), (old, old)];
+    for (remove, (before, after)) in removals.into_iter().flat_map(|remove| versions.map(|it| (remove, it))) {
+        let [mut a, mut b] = replicas_at(before);
         a.patch(10, "n+1000");
         b.patch(11, "n+-1000");
         sync(&mut a, &mut b);
         b.patch(20, "n+1");
+        a.version = after;
         remove(&mut a);
         assert_eq!((a.get(35).as_str(), a.deletion().is_some()), ("", true));
         a.patch(40, "n+1");
@@ -216,15 +247,15 @@ fn late_remove_resets_a_busy_counter_unless_it_has_been_reset_since() {
 }
 
 #[test]
-fn removed_counters_are_forgotten_by_age_and_by_number() {
-    let [mut a] = replicas();
+fn removed_counters_of_version_4_are_forgotten_by_age_and_by_number() {
+    let [mut a] = replicas_at(ClusterVersion::FOURTH);
     for round in 1..MAX_FIELDS as u64 + 10 {
         a.patch(round, &format!("n{round}+1 -n{}", round - 1));
     }
     assert_eq!(a.versions.as_slice().len(), MAX_FIELDS + 2);
     assert!(!a.versions.as_slice().iter().any(|version| version.field().is_some_and(|field| &*field.name == "n1")));
     a.write(2_000, Some("v"), Supersedes::All, None);
-    a.patch_with(3_000, "a=1", |patch| patch.gc_before = WallTime(1_999));
+    a.patch_with(3_000, "a=1", |patch| patch.environment.gc_before = WallTime(1_999));
     assert_eq!((a.get(3_000).as_str(), a.versions.as_slice().len()), ("=v a=1", 4));
 }
 
@@ -237,7 +268,7 @@ fn field_that_the_patch_of_an_expired_key_has_missed_stays_expired() {
     b.patch(60, "pears=1 until:200");
     sync(&mut a, &mut b);
     assert_eq!(a.get(70), "pears=1");
-    a.patch_with(80, "pears=2", |patch| patch.gc_before = WallTime(50));
+    a.patch_with(80, "pears=2", |patch| patch.environment.gc_before = WallTime(50));
     assert_eq!((a.get(90).as_str(), a.versions.as_slice().iter().filter_map(Version::key_ttl).count()), ("pears=2", 1));
 }
 
@@ -269,7 +300,219 @@ fn write_that_finds_a_counter_removed_does_not_override_a_concurrent_remove() {
 #[test]
 fn longer_ttl_of_a_field_does_not_delay_the_collection_of_its_key() {
     let [mut a] = replicas();
-    a.patch_with(10, "apples=2 until:900", |write| write.version = ClusterVersion::THIRD);
+    a.patch_with(10, "apples=2 until:900", |write| write.environment.version = ClusterVersion::THIRD);
     a.patch(20, "until:50");
     assert_eq!(a.deletion(), Some((GcQueue::ExpiringFields, 50)));
+}
+
+#[test]
+fn delete_with_a_context_takes_exactly_the_count_that_was_read() {
+    let [mut a, mut b, mut fallback] = replicas();
+    a.patch(10, "n+3");
+    let first = a.context();
+    a.patch(11, "n+1");
+    sync(&mut a, &mut b);
+    for _repeat in 0..2 {
+        b.write(12, None, first.clone(), None);
+        assert_eq!(b.get(12), "n=1");
+    }
+    let second = b.context();
+    a.patch(13, "n+20");
+    fallback.write(14, None, second, None);
+    sync(&mut a, &mut fallback);
+    assert_eq!(a.get(15), "n=20");
+    a.write(16, None, first, None);
+    assert_eq!(a.get(17), "n=20");
+}
+
+#[test]
+fn concurrent_removes_take_what_either_has_seen() {
+    let [mut a, mut b] = replicas();
+    a.patch(10, "n+10");
+    sync(&mut a, &mut b);
+    a.patch(11, "n+5");
+    a.patch(12, "-n");
+    b.patch(13, "-n");
+    sync(&mut a, &mut b);
+    assert_eq!((a.get(14).as_str(), a.deletion()), ("", Some((GcQueue::Tombstones, 13))));
+}
+
+#[test]
+fn counts_and_contexts_of_version_4_keep_their_meaning() {
+    let [mut a, mut b] = replicas_at(ClusterVersion::FOURTH);
+    a.patch(10, "n+100");
+    let old_context = a.context();
+    sync(&mut a, &mut b);
+    a.version = ClusterVersion::FIFTH;
+    a.patch(11, "n+1");
+    sync(&mut a, &mut b);
+    assert_eq!(b.get(12), "n=101");
+    a.write(13, None, old_context, None);
+    assert_eq!(a.get(14), "n=1");
+    // This node has not heard of the new version yet.
+    b.patch(15, "n+20");
+    sync(&mut a, &mut b);
+    assert_eq!(a.get(16), "n=21");
+    a.patch(17, "n+300");
+    b.patch(18, "-n");
+    sync(&mut a, &mut b);
+    assert_eq!(a.get(19), "n=300");
+}
+
+#[test]
+fn count_that_is_set_through_several_coordinators_counts_once() {
+    let [mut a, mut b, mut c] = replicas();
+    c.patch(10, "n+1000");
+    sync(&mut c, &mut a);
+    sync(&mut c, &mut b);
+    a.patch(20, "n#7");
+    b.patch(21, "n#7");
+    c.patch(22, "n+1");
+    sync(&mut a, &mut b);
+    sync(&mut a, &mut c);
+    assert_eq!(a.get(30), "n=8");
+    a.patch(31, "-n");
+    assert_eq!(a.get(32), "");
+}
+
+#[test]
+fn add_is_rejected_if_it_overflows_and_concurrent_adds_saturate() {
+    for (limit, step) in [(i64::MAX, 1), (i64::MIN, -1)] {
+        let [mut a, mut b] = replicas();
+        a.patch(10, &format!("n+{limit}"));
+        assert_eq!(a.try_patch(11, &format!("x=1 n+{step}"), |_| {}), Err(EditError::Overflow.into()));
+        b.patch(12, &format!("n+{}", 5 * step));
+        sync(&mut a, &mut b);
+        assert_eq!(a.get(13), format!("n={limit}"));
+        a.patch(14, &format!("n+{}", -2 * step));
+        b.patch(15, &format!("n+{}", -4 * step));
+        sync(&mut a, &mut b);
+        assert_eq!(a.get(16), format!("n={}", limit - step));
+    }
+    let [mut old] = replicas_at(ClusterVersion::FOURTH);
+    old.patch(10, &format!("n+{}", i64::MAX));
+    assert_eq!(old.try_patch(11, "n+1", |_| {}), Err(EditError::Overflow.into()));
+}
+
+#[test]
+fn sums_may_exceed_the_range_of_the_count() {
+    let [mut a, mut b] = replicas();
+    for time in 0..5 {
+        a.patch(time, &format!("n+{}", i64::MAX));
+        sync(&mut a, &mut b);
+        b.patch(time, &format!("n+-{}", i64::MAX - 1));
+        sync(&mut a, &mut b);
+        a.patch(time, "n+-1");
+    }
+    assert_eq!(a.get(10), "n=0");
+}
+
+#[test]
+fn actor_forgets_its_floors_but_nothing_is_forgotten_to_make_room() {
+    let names = |round: usize, form: fn(String) -> String| {
+        Vec::from_iter((0..MAX_FIELDS).map(|i| form(format!("{round}.{i}")))).join(" ")
+    };
+    let [mut a, mut late] = replicas();
+    late.patch(1, "n+1000");
+    sync(&mut a, &mut late);
+    late.patch(2, "n+1");
+    a.patch(3, "-n");
+    // Each of these actors stops, as one that has crashed does, before it sees the remove of its counters.
+    let mut stopped = replicas::<{ 2 + MAX_REMOVED_SUMS / MAX_FIELDS }>();
+    for (round, other) in stopped.iter_mut().enumerate().skip(2) {
+        other.patch(4, &names(round, |name| name + "+1"));
+        a.versions = a.versions.join(&other.versions);
+        a.patch(5, &names(round, |name| format!("-{name}")));
+    }
+    let limit = VersionLimit::RemovedCounters { floors: MAX_REMOVED_SUMS + 1, max: MAX_REMOVED_SUMS };
+    assert_eq!(a.try_patch(6, "m+1", |_| {}), Err(limit.into()));
+    assert!(a.token().len() < 4 * MAX_REMOVED_SUMS);
+    sync(&mut a, &mut late);
+    a.patch(7, "n+2 x=1");
+    assert_eq!(a.get(8), "n=3 x=1");
+
+    let closed_sums = a.versions.removed_sums().leak();
+    a.patch_with(9, "m+1", |patch| patch.environment.closed_sums = closed_sums);
+    assert_eq!((a.get(10).as_str(), a.floors()), ("m=1 n=3 x=1", 1));
+    a.write(11, None, Supersedes::All, None);
+    sync(&mut a, &mut late);
+    late.patch(12, "x=2");
+    assert_eq!((late.get(13).as_str(), late.floors()), ("x=2", 0));
+}
+
+#[test]
+fn context_without_room_for_its_counts_serves_only_for_reads() {
+    let mut all = VersionSet::default();
+    for mut replica in replicas::<50>() {
+        replica.patch(1, &Vec::from_iter((0..MAX_FIELDS).map(|i| format!("{i}+{}", i64::MAX / 64))).join(" "));
+        all = all.join(&replica.versions);
+    }
+    let [mut a] = replicas();
+    a.versions = all;
+    let write = Write::for_test(None, a.context());
+    let deleted =
+        a.versions.replace(Dot { actor: ActorId(99), counter: 1 }, write, &WriteEnvironment::for_test(WallTime(2)));
+    assert_eq!(deleted.unwrap_err(), ContextError::TooManyCounters.into());
+}
+
+#[test]
+fn ttl_outlives_a_delete_only_for_the_fields_that_the_delete_has_missed() {
+    for is_blind in [false, true] {
+        let [mut a, mut b, mut fallback] = replicas();
+        a.patch(10, "apples=2 n+100 until:50");
+        sync(&mut a, &mut b);
+        let supersedes = if is_blind { Supersedes::All } else { a.context() };
+        b.patch(30, "pears=1 n+1");
+        let coordinator = if is_blind { &mut a } else { &mut fallback };
+        coordinator.write(20, None, supersedes, None);
+        assert_eq!(coordinator.deletion(), Some((GcQueue::Tombstones, 20)));
+        sync(coordinator, &mut b);
+        assert_eq!([b.get(49), b.get(50)], ["n=1 pears=1", ""]);
+        assert_eq!(b.deletion(), Some((GcQueue::ExpiringFields, 50)));
+        // The clock of this coordinator is behind.
+        b.patch(25, "plums=1 n+20");
+        assert_eq!([b.get(49), b.get(50)], ["n=21 pears=1 plums=1", "n=20 plums=1"]);
+        b.patch(60, "until:90");
+        assert_eq!([b.get(89), b.get(90)], ["n=20 plums=1", ""]);
+    }
+}
+
+#[test]
+fn later_ttl_takes_over_from_the_one_that_a_delete_has_left() {
+    for (ttl, end) in [("until:40", 40), ("until:90", 90), ("forever", u64::MAX)] {
+        for is_before_delete in [false, true] {
+            let [mut a] = replicas();
+            a.patch(10, "apples=2 until:50");
+            let context = a.context();
+            a.patch(11, "pears=1");
+            if is_before_delete {
+                a.patch(12, ttl);
+            }
+            a.write(13, None, context, None);
+            if !is_before_delete {
+                a.patch(14, ttl);
+            }
+            assert_eq!(a.versions.siblings(WallTime(20))[0].expires_at.map_or(u64::MAX, |time| time.0), end);
+        }
+    }
+}
+
+#[test]
+fn put_that_replaces_a_ttl_does_not_revive_the_fields_that_it_has_missed() {
+    let [mut a, mut fallback] = replicas();
+    a.patch(10, "apples=2");
+    fallback.patch(20, "until:50");
+    fallback.write(60, Some("v"), Supersedes::All, None);
+    sync(&mut a, &mut fallback);
+    assert_eq!(a.get(70), "=v");
+}
+
+#[test]
+fn carts_that_expire_and_are_deleted_leave_little_behind() {
+    let [mut a] = replicas();
+    for time in (100..10_000).step_by(100) {
+        a.patch(time, &format!("apples=1 n+1 until:{}", time + 50));
+        a.write(time + 10, None, a.context(), None);
+    }
+    assert!(a.versions.bytes() < 250, "{:?}", a.versions);
 }

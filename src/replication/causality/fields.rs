@@ -1,4 +1,4 @@
-//! Applies patches to a key's fields, and reads them (docs/internals/replication.md, "Fields").
+//! Applies patches to a key's fields (docs/internals/replication.md, "Fields").
 //!
 //! A field is a version with a name, and a patch is a blind write that replaces only the versions that it names. It
 //! also creates a *receipt*: a tombstone with the patch's operation id, which the next patch replaces. The id cannot be
@@ -8,15 +8,18 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use sloop_wire::limits::{MAX_FIELDS, MAX_FIELDS_BYTES, MAX_RESTORED_BYTES, MAX_SIBLINGS, MAX_VERSION_SET_BYTES};
-use sloop_wire::message::{Field, FieldChange, Patch, PatchTtl, Sibling, VersionLimit};
-use sloop_wire::types::{Dot, Value, WallTime};
+use sloop_wire::limits::{
+    MAX_FIELDS, MAX_FIELDS_BYTES, MAX_REMOVED_SUMS, MAX_RESTORED_BYTES, MAX_SIBLINGS, MAX_VERSION_SET_BYTES,
+};
+use sloop_wire::message::{EditError, Field, FieldChange, Patch, PatchTtl, ServerError, VersionLimit};
+use sloop_wire::types::{ActorId, Dot, Value, WallTime};
 use smallvec::SmallVec;
 
 use super::counter::Counter;
-use super::key_ttl::Expiries;
+use super::key_ttl::{Expiries, generation_of};
+use super::sums::Count;
 use super::version_set::is_replaced;
-use super::{KeyTtl, Marker, Version, VersionExtras, VersionSet, Write, resets};
+use super::{KeyTtl, Marker, Removals, Sum, Version, VersionExtras, VersionSet, Write, WriteEnvironment, resets};
 use crate::ids::ClusterVersion;
 
 /// A patch, and what its coordinator knows about the time.
@@ -28,12 +31,8 @@ pub struct PatchWrite<'a> {
     pub write: Write,
     /// The timestamps of the versions that are later than the patch, which a set or remove keeps.
     pub later: Range<WallTime>,
-    /// What has expired by this time is removed first.
-    pub expired_by: WallTime,
-    /// The counters that were removed by this time are forgotten, and so are the lifetimes that had ended.
-    pub gc_before: WallTime,
-    /// Before version 4, a TTL applies to each field that the patch sets, and a removed counter leaves no marker.
-    pub version: ClusterVersion,
+    /// Before cluster version 4, a TTL applies to each field that the patch sets, and a removed counter leaves nothing.
+    pub environment: WriteEnvironment<'a>,
 }
 
 /// The result of a patch.
@@ -50,24 +49,41 @@ pub struct AppliedPatch {
 /// One change of a patch, and the versions of its field that the patch has found.
 struct Target<'a> {
     change: &'a FieldChange,
+    /// The counter's versions from before cluster version 5.
     counter: Counter,
+    count: Count,
+    /// The sum of the coordinator's actor, which an add extends.
+    own_sum: Option<Sum>,
     written_at: WallTime,
     kept: usize,
 }
 
+/// What a patch has found in its key, and takes out of it.
+struct Scan<'a> {
+    actor: ActorId,
+    written_at: WallTime,
+    later: Range<WallTime>,
+    /// Whether the patch creates sums.
+    has_sums: bool,
+    expiries: Expiries,
+    removals: Cow<'a, Removals>,
+    /// The versions that are removed, rather than replaced by a newer state.
+    removed: Vec<&'a Version>,
+}
+
 impl<'a> PatchWrite<'a> {
-    /// Creates a patch that runs promptly, with an exact clock, and forgets no removed counter for its age.
+    /// Creates a patch that runs promptly.
     #[cfg(any(test, feature = "test-util"))]
     pub fn for_test(patch: &'a Patch, write: Write) -> PatchWrite<'a> {
-        let (now, version) = (write.written_at, ClusterVersion::LATEST);
-        PatchWrite { patch, write, later: now..now, expired_by: now, gc_before: WallTime(0), version }
+        let now = write.written_at;
+        PatchWrite { patch, write, later: now..now, environment: WriteEnvironment::for_test(now) }
     }
 
     /// Returns the end of the key's new lifetime, if the patch changes it.
     fn ttl_end(&self) -> Option<WallTime> {
         match self.patch.ttl {
             // A peer may forward such a patch just before this node learns of the new version.
-            PatchTtl::Key if self.version >= ClusterVersion::FOURTH || self.patch.needs_key_ttl() => {
+            PatchTtl::Key if self.environment.version >= ClusterVersion::FOURTH || self.patch.needs_key_ttl() => {
                 self.write.expires_at
             }
             PatchTtl::Key | PatchTtl::PerField => None,
@@ -80,38 +96,51 @@ impl VersionSet {
     /// Applies a patch. Its versions get consecutive dots from `first`.
     ///
     /// # Errors
-    /// [`VersionLimit`] if the patch would grow the key beyond a limit. One that only removes never fails.
+    /// [`VersionLimit`] if the patch would grow the key beyond a limit, and [`EditError::Overflow`] if it would take a
+    /// count out of range. One that only removes never fails.
     ///
     /// # Panics
     /// If the history already covers the dots.
-    pub fn patch(&self, first: Dot, patch: PatchWrite) -> Result<AppliedPatch, VersionLimit> {
+    pub fn patch(&self, first: Dot, patch: PatchWrite) -> Result<AppliedPatch, ServerError> {
         let ttl_end = patch.ttl_end();
-        let PatchWrite { patch, mut write, later, expired_by, gc_before, version: cluster_version } = patch;
+        let PatchWrite { patch, mut write, later, environment } = patch;
+        let WriteEnvironment { expired_by, gc_before, version: cluster_version, .. } = environment;
         let written_at = write.written_at;
         let field_expiry = if ttl_end.is_none() { write.expires_at } else { None };
         write.expires_at = None;
-        let target = |change| Target { change, counter: Counter::default(), written_at, kept: 0 };
+        let target = |change| Target::new(change, written_at);
         let mut targets = BTreeMap::from_iter(patch.changes.iter().map(|(name, change)| (name, target(change))));
 
-        let expired_at = Expiries::of(&self.versions).passed_by(expired_by);
-        let unexpired = self.without_expired_fields(expired_at, written_at)?;
+        let expiries = Expiries::of(&self.versions);
+        let expired_at = expiries.passed_by(expired_by);
+        let unexpired = self.with_expired_counters_reset(expired_at, written_at)?;
+        let has_sums = cluster_version >= ClusterVersion::FIFTH;
+        let removals = Removals::stored_in(&self.versions);
+        let mut scan = Scan { actor: first.actor, written_at, later, has_sums, expiries, removals, removed: vec![] };
         let mut versions: SmallVec<[Version; 1]> = SmallVec::with_capacity(self.versions.len() + targets.len() + 2);
         let mut replaced = VersionSet { history: self.history.clone(), ..VersionSet::default() };
-        let mut removed = Vec::new();
         let mut keeps_later = false;
+        let mut last_logical_time = 0;
         for version in unexpired.iter() {
-            let is_replaced = match (version.field(), version.key_ttl()) {
+            last_logical_time = last_logical_time.max(version.logical_time);
+            let is_replaced = match (version.field(), version.marker()) {
                 // A lifetime that has ended still covers the fields that this coordinator has not seen.
-                (_, Some(lifetime)) if lifetime.until <= expired_at => lifetime.until <= gc_before,
-                (_, Some(_)) => {
-                    let is_later = ttl_end.is_some() && version.is_later(&later);
+                (_, Some(Marker::KeyTtl(lifetime))) if lifetime.until <= expired_at => lifetime.until <= gc_before,
+                (_, Some(Marker::KeyTtl(_))) => {
+                    let is_later = ttl_end.is_some() && version.is_later(&scan.later);
                     keeps_later |= is_later;
                     ttl_end.is_some() && !is_later
                 }
-                _ if !version.is_live(expired_by) && version.marker().is_none() => true,
+                (_, Some(Marker::Removals(_))) => false,
+                _ if version.entries().is_none()
+                    && (version.is_tombstone() || scan.expiries.has_expired(version, expired_by)) =>
+                {
+                    scan.removed.extend(version.sum().map(|_| version));
+                    true
+                }
                 (None, _) => false,
                 (Some(field), _) => {
-                    targets.get_mut(&field.name).is_some_and(|target| target.replaces(version, &later, &mut removed))
+                    targets.get_mut(&field.name).is_some_and(|target| target.replaces(version, &mut scan))
                 }
             };
             if !is_replaced {
@@ -125,35 +154,46 @@ impl VersionSet {
             write.replicas_read = 0;
         }
         if cluster_version >= ClusterVersion::FOURTH {
-            versions.extend(resets::reset_all(removed, written_at, written_at)?);
+            versions.extend(resets::reset_all(scan.removed.iter().copied(), written_at, written_at)?);
         }
         if let Some(until) = ttl_end {
-            let marker = Marker::KeyTtl(KeyTtl { since: self.alive_since(expired_at).min(written_at), until });
+            let since = self.alive_since(&scan.expiries, expired_by).min(written_at);
+            let marker = Marker::KeyTtl(KeyTtl { since, until });
             versions.push(Version::draft(Field { name: "".into(), is_counter: false }, None, Some(marker), written_at));
         }
 
         let mut dot = first;
+        let mut has_new_counter = false;
         for (name, mut target) in targets.into_iter().filter(|(_, target)| *target.change != FieldChange::Remove) {
             let is_counter = !matches!(target.change, FieldChange::Set(_));
+            has_new_counter |= is_counter && target.count.is_empty() && target.counter.is_empty();
+            let (value, sum) = target.new_value(dot, cluster_version)?;
+            // An add never has a TTL of its own.
+            let has_own_ttl = !is_counter || sum.is_some_and(|sum| sum.start == Sum::BASE);
             let extras = VersionExtras {
                 field: Some(Field { name: name.clone(), is_counter }),
-                expires_at: if is_counter { None } else { field_expiry },
+                expires_at: if has_own_ttl { field_expiry } else { None },
+                marker: sum.map(|sum| Box::new(Marker::Sum(sum))),
                 ..VersionExtras::default()
             };
-            let value = Some(target.new_value(dot, cluster_version)?);
-            versions.push(Version {
-                dot,
-                value,
-                written_at: target.written_at,
-                logical_time: 0,
-                extras: extras.boxed(),
-            });
+            let extras = Some(Box::new(extras));
+            versions.push(Version { dot, value: Some(value), written_at: target.written_at, logical_time: 0, extras });
             dot.counter += 1;
         }
         let may_grow = dot != first;
-        let forgotten = resets::forgettable(versions.iter(), gc_before);
+        let forgotten = resets::forgettable(versions.iter(), &environment);
         if !forgotten.is_empty() {
             versions.retain(|version| !version.belongs_to(&forgotten));
+        }
+        if !scan.removals.is_empty() || !scan.removed.is_empty() {
+            let mut removals = scan.removals.with(scan.removed.iter().filter_map(|version| version.floor()), &[]);
+            removals.tidy(&versions, first.actor, &environment);
+            let floors = removals.floors().len();
+            if has_new_counter && floors > MAX_REMOVED_SUMS && !patch.is_restore {
+                return Err(VersionLimit::RemovedCounters { floors, max: MAX_REMOVED_SUMS }.into());
+            }
+            let draft = removals.replace_in(&mut versions, written_at);
+            versions.extend(draft);
         }
         for draft in versions.iter_mut().filter(|version| version.dot == Dot::NONE) {
             draft.dot = dot;
@@ -162,7 +202,7 @@ impl VersionSet {
 
         let replicas_read = write.replicas_read;
         let mut after = replaced.create(dot, write)?.versions;
-        let logical_time = after.logical_time();
+        let logical_time = after.logical_time().max(generation_of(last_logical_time));
         for new in versions.iter_mut().filter(|version| version.logical_time == 0) {
             new.logical_time = logical_time;
         }
@@ -176,20 +216,16 @@ impl VersionSet {
         Ok(AppliedPatch { receipt: dot, replicas_read, versions: after })
     }
 
-    /// Returns the versions without the fields that were written before `expired_at`. Their counters are reset as of
-    /// that time, by markers with the timestamp `written_at`.
-    fn without_expired_fields(
+    /// Resets the counters from before cluster version 5 as of `expired_at`, by markers with the timestamp `written_at`.
+    fn with_expired_counters_reset(
         &self,
         expired_at: WallTime,
         written_at: WallTime,
     ) -> Result<Cow<'_, [Version]>, VersionLimit> {
-        if expired_at == WallTime(0) {
+        if expired_at == WallTime(0) || !self.has_old_counters() {
             return Ok(Cow::Borrowed(&self.versions));
         }
-        let is_kept = |version: &&Version| {
-            version.key_ttl().is_some() || (version.entries().is_none() && !version.is_field_before(expired_at))
-        };
-        let mut unexpired = Vec::from_iter(self.versions.iter().filter(is_kept).cloned());
+        let mut unexpired = Vec::from_iter(self.versions.iter().filter(|version| version.entries().is_none()).cloned());
         for versions in resets::counters(&self.versions).chunk_by(resets::is_same_field) {
             let (expired, live) = resets::split_at_expiry(versions, expired_at);
             // A later remove may have missed expired adds, which must not appear now.
@@ -204,10 +240,14 @@ impl VersionSet {
         Ok(Cow::Owned(unexpired))
     }
 
-    /// Returns the earliest time at which the key had a field or a lifetime that has not expired at `expired_at`.
-    fn alive_since(&self, expired_at: WallTime) -> WallTime {
-        let alive =
-            self.versions.iter().filter(|version| version.field().is_some() && version.written_at >= expired_at);
+    /// Returns the earliest time at which the key had a field or a lifetime that has not expired at `now`.
+    fn alive_since(&self, expiries: &Expiries, now: WallTime) -> WallTime {
+        let expired_at = expiries.passed_by(now);
+        let alive = self.versions.iter().filter(|version| {
+            version.field().is_some()
+                && version.written_at >= expired_at
+                && expiries.by_removed_ttl(version).is_none_or(|end| now < end)
+        });
         let starts = alive.filter_map(|version| match version.key_ttl() {
             Some(lifetime) => Some(lifetime.since),
             None => version.value.as_ref().map(|_| version.written_at),
@@ -253,100 +293,89 @@ impl VersionSet {
         let fields = self.versions.iter().filter(|version| version.field().is_some()).count();
         fields * (size_of::<Version>() + size_of::<VersionExtras>())
     }
-
-    /// Returns what a get sees at `now`: the [visible](VersionSet::visible) values, and then the count of each counter.
-    pub fn siblings(&self, now: WallTime) -> Vec<Sibling> {
-        let expiries = Expiries::of(&self.versions);
-        let sibling = |version: &Version, value| Sibling {
-            dot: version.dot,
-            field: version.field().cloned(),
-            value,
-            written_at: version.written_at,
-            expires_at: expiries.of_version(version),
-        };
-        let mut siblings = Vec::with_capacity(self.versions.len());
-        let expired_at = expiries.passed_by(now);
-        let mut counters = Vec::new();
-        for (i, version) in self.versions.iter().enumerate() {
-            if version.is_counter() {
-                counters.push(version);
-            } else if let Some(value) = self.visible_value(i, now, expired_at) {
-                siblings.push(sibling(version, value.clone()));
-            }
-        }
-        if counters.is_empty() {
-            return siblings;
-        }
-        for versions in resets::counters(counters).chunk_by(resets::is_same_field) {
-            let (expired, live) = resets::split_at_expiry(versions, expired_at);
-            if !resets::is_visible(live) {
-                continue;
-            }
-            // The expiry is a reset, which the next patch will store.
-            let mut counter = resets::merge(expired);
-            if resets::is_visible(expired) {
-                counter.set_count(expired_at, 0);
-            }
-            for entries in live.iter().filter_map(|version| version.entries()) {
-                counter.merge(entries);
-            }
-            siblings.extend(live.last().map(|latest| sibling(latest, counter.to_decimal())));
-        }
-        siblings
-    }
 }
 
-impl Version {
-    fn is_counter(&self) -> bool {
-        self.field().is_some_and(|field| field.is_counter)
+impl<'a> Target<'a> {
+    fn new(change: &'a FieldChange, written_at: WallTime) -> Target<'a> {
+        Target { change, counter: Counter::default(), count: Count::default(), own_sum: None, written_at, kept: 0 }
     }
 
-    /// Returns the value as clients get it, which for a counter is the count of this version in decimal.
-    pub fn client_value(&self) -> Option<Value> {
-        let value = self.value.as_ref()?;
-        Some(if self.is_counter() { Counter::of([value]).to_decimal() } else { value.clone() })
-    }
-}
-
-impl Target<'_> {
-    /// Takes note of a version with the name of the field, and returns whether the change replaces it. A version that
-    /// it removes goes to `removed`.
-    fn replaces<'a>(&mut self, version: &'a Version, later: &Range<WallTime>, removed: &mut Vec<&'a Version>) -> bool {
-        match (self.change, version.entries()) {
-            (FieldChange::Set(_), None) | (FieldChange::Remove, _) if version.is_later(later) => {
+    /// Takes note of a version with the name of the field, and returns whether the change replaces it.
+    fn replaces<'v>(&mut self, version: &'v Version, scan: &mut Scan<'v>) -> bool {
+        match (self.change, version.is_counter()) {
+            (FieldChange::Set(_), false) | (FieldChange::Remove, _) if version.is_later(&scan.later) => {
                 self.kept += 1;
                 false
             }
-            (FieldChange::Set(_), None) => true,
-            (FieldChange::Remove, _) => {
-                removed.push(version);
+            (FieldChange::Set(_), is_counter) => !is_counter,
+            (FieldChange::Add(_) | FieldChange::SetCount(_), false) => false,
+            (FieldChange::Add(_), true) => self.extends(version, scan),
+            (FieldChange::SetCount(_), true) if !scan.has_sums && version.sum().is_none() => {
+                self.extends(version, scan)
+            }
+            (FieldChange::Remove | FieldChange::SetCount(_), _) => {
+                scan.removed.push(version);
                 true
             }
-            (FieldChange::Add(_) | FieldChange::SetCount(_), Some(entries)) => {
-                self.counter.merge(entries);
-                // Keep the newest timestamp that is not in the future, so that a late add makes no count expire early.
-                if version.written_at < later.end.max(later.start) {
-                    self.written_at = self.written_at.max(version.written_at);
-                }
-                true
-            }
-            _ => false,
         }
     }
 
-    fn new_value(&mut self, dot: Dot, cluster_version: ClusterVersion) -> Result<Value, VersionLimit> {
-        match self.change {
-            FieldChange::Set(_) if self.kept >= MAX_SIBLINGS => {
-                return Err(VersionLimit::Siblings { siblings: self.kept + 1, max: MAX_SIBLINGS });
+    /// Counts a version of the counter, and returns whether the new version builds on it.
+    fn extends(&mut self, version: &Version, scan: &Scan) -> bool {
+        self.count.add(version, &scan.removals);
+        let is_extended = match version.sum() {
+            Some(sum) => {
+                // All adds of a sum expire together.
+                let is_extended = scan.has_sums
+                    && version.dot.actor == scan.actor
+                    && sum.start != Sum::BASE
+                    && self.own_sum.is_none()
+                    && !scan.expiries.has_expired(version, scan.written_at)
+                    && scan.expiries.by_removed_ttl(version).is_none();
+                if is_extended {
+                    self.own_sum = Some(*sum);
+                }
+                is_extended
             }
-            FieldChange::Set(value) => return Ok(value.clone()),
+            None => {
+                if let Some(entries) = version.entries() {
+                    self.counter.merge(entries);
+                }
+                !scan.has_sums
+            }
+        };
+        // Keep the newest timestamp that is not in the future, so that a late add makes no count expire early.
+        if is_extended && version.written_at < scan.later.end.max(scan.later.start) {
+            self.written_at = self.written_at.max(version.written_at);
+        }
+        is_extended
+    }
+
+    fn new_value(&mut self, dot: Dot, cluster_version: ClusterVersion) -> Result<(Value, Option<Sum>), ServerError> {
+        let new_sum = |start, total| Sum { start, started_at: self.written_at, total };
+        let has_sums = cluster_version >= ClusterVersion::FIFTH;
+        match *self.change {
+            FieldChange::Set(_) if self.kept >= MAX_SIBLINGS => {
+                return Err(VersionLimit::Siblings { siblings: self.kept + 1, max: MAX_SIBLINGS }.into());
+            }
+            FieldChange::Set(ref value) => return Ok((value.clone(), None)),
+            FieldChange::Add(amount) if !self.count.has_room_for(self.counter.count(), amount) => {
+                return Err(EditError::Overflow.into());
+            }
+            FieldChange::Add(amount) if has_sums => {
+                let sum = self.own_sum.unwrap_or(new_sum(dot.counter, 0));
+                return Ok((Value::default(), Some(Sum { total: sum.total.wrapping_add(amount.into()), ..sum })));
+            }
+            FieldChange::SetCount(count) if has_sums => {
+                return Ok((Value::default(), Some(new_sum(Sum::BASE, count.into()))));
+            }
             FieldChange::Add(amount) => {
                 let start = if cluster_version >= ClusterVersion::FOURTH { dot.counter } else { 0 };
-                self.counter.add(dot, start, *amount);
+                self.counter.add(dot, start, amount);
             }
-            FieldChange::SetCount(count) => self.counter.set_count(self.written_at, *count),
+            FieldChange::SetCount(count) => self.counter.set_count(self.written_at, count),
             FieldChange::Remove => unreachable!("a remove creates no value"),
         }
-        self.counter.encode()
+        Ok((self.counter.encode()?, None))
     }
 }

@@ -1,4 +1,4 @@
-//! Removes counters (docs/internals/replication.md, "Fields").
+//! Removes the [counters](super::counter) from before cluster version 5, to which a late write may still add.
 //!
 //! Dropping the version of a counter would not remove its count, because each concurrent add has copied the sums. A
 //! write that replaces a counter therefore leaves a [`Marker::RemovedCounter`] in its place, which cancels them.
@@ -11,21 +11,25 @@ use sloop_wire::message::{Field, VersionLimit};
 use sloop_wire::types::{Dot, Value, WallTime};
 
 use super::counter::Counter;
-use super::{CreatedVersion, Marker, Supersedes, Version, VersionExtras, VersionSet, Write};
+use super::{CreatedVersion, Marker, Supersedes, Version, VersionExtras, VersionSet, Write, WriteEnvironment};
+use crate::ids::ClusterVersion;
 
 impl VersionSet {
     /// Works like [`VersionSet::create`], but also resets the counters that the write replaces, and forgets those that
-    /// were removed by `gc_before`. The versions get consecutive dots from `first`. Returns that of the write's own
+    /// were removed long ago. The versions get consecutive dots from `first`. Returns that of the write's own
     /// version, which is the last.
     ///
     /// # Errors
     /// As [`VersionSet::create`].
-    pub fn create_and_reset(
+    pub(super) fn create_and_reset(
         &self,
         first: Dot,
         write: Write,
-        gc_before: WallTime,
+        environment: &WriteEnvironment,
     ) -> Result<(Dot, CreatedVersion), VersionLimit> {
+        if !self.has_old_counters() || environment.version < ClusterVersion::FOURTH {
+            return Ok((first, self.create(first, write)?));
+        }
         let is_replaced = |version: &&Version| match &write.supersedes {
             Supersedes::All => true,
             Supersedes::Nothing | Supersedes::NothingInRestore => false,
@@ -33,7 +37,7 @@ impl VersionSet {
         };
         let mut markers = reset_all(self.versions.iter().filter(is_replaced), write.written_at, write.written_at)?;
         let kept = self.versions.iter().filter(|version| !is_replaced(version));
-        let forgotten = forgettable(kept.chain(&markers), gc_before);
+        let forgotten = forgettable(kept.chain(&markers), environment);
         markers.retain(|marker| !marker.belongs_to(&forgotten));
         let dot = Dot { counter: first.counter + markers.len() as u64, ..first };
         let mut created = self.create(dot, write)?;
@@ -49,9 +53,9 @@ impl VersionSet {
         Ok((dot, created))
     }
 
-    /// Returns whether the key has a counter, even a removed one.
+    /// Returns whether the key has a counter from before cluster version 5, even a removed one.
     #[inline]
-    pub fn has_counters(&self) -> bool {
+    pub fn has_old_counters(&self) -> bool {
         self.versions.iter().any(|version| version.entries().is_some())
     }
 
@@ -72,7 +76,7 @@ impl Version {
         let extras = self.extras.as_ref()?;
         match extras.marker.as_deref() {
             Some(Marker::RemovedCounter(entries)) => Some(entries),
-            _ if extras.field.as_ref()?.is_counter => self.value.as_ref(),
+            None if extras.field.as_ref()?.is_counter => self.value.as_ref(),
             _ => None,
         }
     }
@@ -83,14 +87,21 @@ impl Version {
     }
 
     pub(super) fn belongs_to(&self, fields: &BTreeSet<Field>) -> bool {
-        self.field().is_some_and(|field| fields.contains(field))
+        self.entries().is_some() && self.field().is_some_and(|field| fields.contains(field))
     }
 
     /// Returns whether a late write keeps the version, because its timestamp is among the `later` ones. The adds to a
-    /// counter cannot be told apart, and a busy one would never be removed. It is kept only after a later reset.
+    /// counter cannot be told apart, and a busy one would never be removed. It is kept only if it began later.
     pub fn is_later(&self, later: &Range<WallTime>) -> bool {
-        !later.is_empty()
-            && later.contains(&self.entries().map_or(self.written_at, |entries| Counter::of([entries]).reset_at()))
+        if later.is_empty() || self.removals().is_some() {
+            return false;
+        }
+        let began_at = match (self.sum(), self.entries()) {
+            (Some(sum), _) => sum.started_at,
+            (None, Some(entries)) => Counter::of([entries]).reset_at(),
+            (None, None) => self.written_at,
+        };
+        later.contains(&began_at)
     }
 
     /// Creates the version of a field, which has yet to get its dot and logical time.
@@ -152,18 +163,22 @@ pub(super) fn reset_all<'a>(
     Ok(markers)
 }
 
-/// Returns the removed counters that a key forgets: those that were removed by `until`, and the oldest ones beyond
-/// [`MAX_FIELDS`].
-pub(super) fn forgettable<'a>(versions: impl Iterator<Item = &'a Version> + Clone, until: WallTime) -> BTreeSet<Field> {
+/// Returns the removed counters that a key forgets: those that have outlived the grace period and, while more can be
+/// created, the oldest ones beyond [`MAX_FIELDS`].
+pub(super) fn forgettable<'a>(
+    versions: impl Iterator<Item = &'a Version> + Clone,
+    environment: &WriteEnvironment,
+) -> BTreeSet<Field> {
+    let until = environment.gc_before;
+    let max = if environment.version < ClusterVersion::FIFTH { MAX_FIELDS } else { usize::MAX };
     let mut markers = versions.clone().filter(|version| version.is_removed_counter()).enumerate();
-    if !markers.any(|(i, marker)| i >= MAX_FIELDS || marker.written_at <= until) {
+    if !markers.any(|(i, marker)| i >= max || marker.written_at <= until) {
         return BTreeSet::new();
     }
     let counters = counters(versions);
     let removed = counters.chunk_by(is_same_field).filter(|versions| !is_visible(versions));
     let mut removed = Vec::from_iter(removed.filter_map(|versions| versions.last()));
     removed.sort_by_key(|marker| (marker.written_at, marker.logical_time));
-    let count =
-        removed.partition_point(|marker| marker.written_at <= until).max(removed.len().saturating_sub(MAX_FIELDS));
+    let count = removed.partition_point(|marker| marker.written_at <= until).max(removed.len().saturating_sub(max));
     removed[..count].iter().filter_map(|marker| marker.field().cloned()).collect()
 }

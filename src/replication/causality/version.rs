@@ -4,7 +4,7 @@ use sloop_wire::message::{Expiry, Field, WriteMode, write_digest};
 use sloop_wire::types::{Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
-use super::{KeyTtl, Register};
+use super::{KeyTtl, Register, Removals, Sum};
 
 /// A value or tombstone created by one write. A dot always identifies the same version.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,18 +40,22 @@ pub struct VersionExtras {
     pub register: Option<Box<Register>>,
     /// The field whose value this is. Such a version has no operation.
     pub field: Option<Field>,
-    /// The payload of a field's tombstone.
+    /// The payload of a field's tombstone, or of a sum.
     pub marker: Option<Box<Marker>>,
 }
 
-/// What a tombstone records about the fields of its key. Unlike a value, it is part of the key's
+/// What a version records about the fields of its key. Unlike a value, it is part of the key's
 /// [head](super::VersionSet::head), so listings and garbage collection see it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Marker {
-    /// The entries of a counter, with an offset that cancels them.
+    /// The entries of a counter from before cluster version 5, with an offset that cancels them.
     RemovedCounter(Value),
     /// The key's TTL. The name of its field is empty.
     KeyTtl(KeyTtl),
+    /// One actor's part of a counter.
+    Sum(Sum),
+    /// What the key remembers of its removes. Its field is a counter with an empty name.
+    Removals(Removals),
 }
 
 /// The idempotency key of a write: the client's operation id, and a digest that distinguishes a retry from a different
@@ -138,6 +142,8 @@ impl Marker {
         match self {
             Marker::RemovedCounter(entries) => entries.len(),
             Marker::KeyTtl(lifetime) => size_of_val(lifetime),
+            Marker::Sum(sum) => size_of_val(sum),
+            Marker::Removals(removals) => removals.bytes(),
         }
     }
 }

@@ -7,10 +7,11 @@ use sloop_wire::codec::InvalidVersionSet;
 use sloop_wire::types::{Dot, Key, Value, WallTime};
 use smallvec::SmallVec;
 
-use super::context::{VisibleOperation, encode_token, fit_in_token};
+use super::context::{Extension, VisibleOperation, encode_token, fit_in_token};
 use super::key_ttl::Expiries;
-use super::{CausalHistory, Context, ContextKey, DotRange, Operation, OperationHash, Version};
+use super::{CausalHistory, Context, ContextKey, DotRange, Operation, OperationHash, Removals, Version};
 use crate::causality::digest::Digest;
+use crate::ids::ClusterVersion;
 use crate::limits::MIN_LARGE_SET_BYTES;
 
 /// The versions of a key that no write has replaced, and the history of all dots seen so far. The delta of a write has
@@ -94,19 +95,17 @@ impl VersionSet {
     /// visible. All are stored until a write replaces them: if a replica kept only one, another might replace exactly
     /// that one and lose the value (docs/internals/replication.md, "How versions replace each other").
     pub fn visible(&self, now: WallTime) -> impl Iterator<Item = (&Version, &Value)> {
-        let expired_at = Expiries::of(&self.versions).passed_by(now);
+        let expiries = Expiries::of(&self.versions);
         let versions = self.versions.iter().enumerate();
-        versions.filter_map(move |(i, version)| Some((version, self.visible_value(i, now, expired_at)?)))
+        versions.filter_map(move |(i, version)| Some((version, self.visible_value(i, now, &expiries)?)))
     }
 
-    /// Returns the value of the version at `index` if it is visible, given that the key's fields last expired at
-    /// `expired_at`.
+    /// Returns the value of the version at `index` if it is visible.
     #[inline(always)]
-    pub(super) fn visible_value(&self, index: usize, now: WallTime, expired_at: WallTime) -> Option<&Value> {
+    pub(super) fn visible_value(&self, index: usize, now: WallTime, expiries: &Expiries) -> Option<&Value> {
         let version = &self.versions[index];
         let is_duplicate = |earlier: &Version| earlier.is_live(now) && earlier.is_duplicate_of(version);
-        let is_hidden = !version.is_live(now)
-            || version.is_field_before(expired_at)
+        let is_hidden = expiries.has_expired(version, now)
             || (version.operation().is_some() && self.versions[..index].iter().any(is_duplicate));
         if is_hidden { None } else { version.value.as_ref() }
     }
@@ -135,13 +134,19 @@ impl VersionSet {
 
     /// Returns whether any field expires, or has expired, with the key.
     pub fn has_expiring_fields(&self) -> bool {
-        Expiries::of(&self.versions).last_finite() > WallTime(0)
+        let expiries = Expiries::of(&self.versions);
+        expiries.last_finite() > WallTime(0)
+            || self.with_values().any(|(version, _)| expiries.by_removed_ttl(version).is_some())
     }
 
     /// Returns the context of a client that has read all versions.
     pub fn context(&self) -> Context {
+        Context { removals: Some(Removals::replacing(self)), ..self.context_without_removals() }
+    }
+
+    pub(super) fn context_without_removals(&self) -> Context {
         let history = self.history.clone();
-        Context { history, logical_time: self.logical_time(), visible: self.operations(), awaited: Vec::new() }
+        Context { history, logical_time: self.logical_time(), visible: self.operations(), ..Context::default() }
     }
 
     /// Returns the context of a client that has read only the versions for which `is_seen` holds.
@@ -153,9 +158,18 @@ impl VersionSet {
     }
 
     /// Encodes [`VersionSet::context`] as a context token, truncating a history that is too long.
-    pub fn context_token(&self, context_key: ContextKey, key: &Key) -> Bytes {
+    pub fn context_token(&self, context_key: ContextKey, key: &Key, version: ClusterVersion) -> Bytes {
         let history = fit_in_token(&self.history, self.versions.iter().map(|version| version.dot));
-        encode_token(context_key, key, &history, self.logical_time(), &self.operations(), &[])
+        if self.versions.iter().any(|version| version.marker().is_some()) {
+            let mut removals = Removals::replacing(self);
+            if version < ClusterVersion::FIFTH {
+                removals.ttls.clear();
+            }
+            let (history, logical_time, visible) = (history.into_owned(), self.logical_time(), self.operations());
+            let context = Context { history, logical_time, visible, awaited: Vec::new(), removals: Some(removals) };
+            return context.encode(context_key, key);
+        }
+        encode_token(context_key, key, &history, self.logical_time(), &self.operations(), Extension::None)
     }
 
     /// Returns the highest logical time of any version, or 0 if there is none.

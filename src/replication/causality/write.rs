@@ -88,7 +88,7 @@ impl VersionSet {
             _ => (MAX_SIBLINGS, MAX_VERSION_SET_BYTES),
         };
         let seen = match supersedes {
-            Supersedes::All => self.context(),
+            Supersedes::All => self.context_without_removals(),
             Supersedes::Nothing | Supersedes::NothingInRestore => Context::default(),
             Supersedes::Seen(context) => context,
         };

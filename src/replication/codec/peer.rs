@@ -63,7 +63,7 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use sloop_wire::codec::{Reader, Result, flag, put_key, put_list, put_option, put_variant, unknown_tag};
+use sloop_wire::codec::{Reader, Result, flag, put_key, put_list, put_option, put_u64s, put_variant, unknown_tag};
 use sloop_wire::error::{get_error, put_error};
 use sloop_wire::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, put_frame};
 use sloop_wire::limits::MAX_REPLICATION_FACTOR;
@@ -72,7 +72,7 @@ use sloop_wire::request::{get_range, get_request, put_range, put_request};
 use sloop_wire::response::{ERROR_KIND, get_outcome, limit_size, put_outcome};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::ring_map::{get_layout_id, put_layout_id};
-use sloop_wire::types::{NodeId, WallTime};
+use sloop_wire::types::{ActorId, NodeId, WallTime};
 
 use super::changes::{get_log_page, get_log_query, put_log_page, put_log_query};
 use super::sets::{get_bitmap, get_partitions, put_bitmap, put_partitions};
@@ -83,7 +83,7 @@ use crate::causality::encoding::{
 use crate::causality::entries::{get_entries, put_entries};
 use crate::causality::{CausalHistory, OperationHash, VersionSet};
 use crate::io::SenderState;
-use crate::limits::{MAX_PAGE_ENTRIES, MAX_RECOVERY_PARTITIONS};
+use crate::limits::{MAX_PAGE_ENTRIES, MAX_RECOVERY_PARTITIONS, MAX_SWEPT_ACTORS};
 use crate::merkle::{LeafSet, RegisterLeaves};
 use crate::peer::background_work::BackgroundWork;
 use crate::peer::{
@@ -804,6 +804,15 @@ fn put_gc_request(out: &mut BytesMut, gc: &GcRequest) {
             out.put_u8(4);
             put_bitmap(out, bits);
         }
+        GcStep::Settle(key, actors) => {
+            out.put_u8(5);
+            put_key(out, key);
+            put_list(out, actors.iter(), |out, (actor, digest)| put_u64s(out, &[actor.0, *digest]));
+        }
+        GcStep::Close(bits) => {
+            out.put_u8(6);
+            put_bitmap(out, bits);
+        }
     }
 }
 
@@ -818,6 +827,11 @@ fn get_gc_request(from: &mut Reader) -> Result<GcRequest> {
         2 => GcStep::Fence,
         3 => GcStep::Hide(get_bitmap(from)?),
         4 => GcStep::Purge(get_bitmap(from)?),
+        5 => GcStep::Settle(
+            from.key()?,
+            from.list("actors", MAX_SWEPT_ACTORS, 16, |from| Ok((ActorId(from.u64("actor")?), from.u64("digest")?)))?,
+        ),
+        6 => GcStep::Close(get_bitmap(from)?),
         tag => return Err(unknown_tag("GC step", tag)),
     };
     Ok(GcRequest { partition, round, step })

@@ -5,15 +5,18 @@
 //! changes in the meantime, it is replicated (`replicate.rs`).
 
 use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sloop_wire::message::{QuorumReport, Reply, VersionLimit, WriteResult};
+use sloop_wire::message::{Patch, QuorumReport, Reply, ServerError, VersionLimit, WriteResult};
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Dot, DotList, Key};
+use sloop_wire::types::{Dot, DotList, Key, WallTime};
 
 use super::context::{Progress, RequestContext};
-use crate::causality::{AppliedPatch, CreatedVersion, PatchWrite, Replacement, Version, VersionSet};
+use crate::causality::{
+    AppliedPatch, CreatedVersion, PatchWrite, Replaced, Replacement, Version, VersionSet, Write, WriteEnvironment,
+};
 use crate::ids::Lsn;
 use crate::io::Mutation;
 use crate::state::ShardState;
@@ -48,10 +51,34 @@ pub(super) struct LocalWrite {
 }
 
 impl LocalWrite {
+    /// Creates the version of a put or delete with the dots from `first`, and appends it to the WAL.
+    #[inline(always)]
+    pub(super) fn append_value(
+        state: &mut ShardState,
+        spec: WriteSpec,
+        before: Option<&VersionSet>,
+        first: Dot,
+        write: Write,
+    ) -> Result<LocalWrite, ServerError> {
+        let empty = VersionSet::default();
+        let stored = before.unwrap_or(&empty);
+        let (dot, last, created, context) = if stored.leaves_removals(&write.supersedes) {
+            let Replaced { created, dot, last, context } =
+                stored.replace(first, write, &environment(state, &spec.key))?;
+            (dot, last, created, context.encode(state.context_key, &spec.key))
+        } else {
+            let created = stored.create(first, write)?;
+            let context = created.delta().context_token(state.context_key, &spec.key, state.view.version);
+            (first, first, created, context)
+        };
+        state.actor.mark_dots_used(first, last);
+        Ok(LocalWrite::append(state, spec, before, dot, created, context))
+    }
+
     /// Appends a new version to the WAL. `before` is what the key held when the version was created, and
     /// `context` is for the reply.
     #[inline(always)]
-    pub(super) fn append(
+    fn append(
         state: &mut ShardState,
         spec: WriteSpec,
         before: Option<&VersionSet>,
@@ -59,7 +86,6 @@ impl LocalWrite {
         created: CreatedVersion,
         context: Bytes,
     ) -> LocalWrite {
-        state.actor.mark_dot_used(dot);
         let key = &spec.key;
         let CreatedVersion { versions, delta, superseded } = created;
         let version = versions.version(dot);
@@ -91,15 +117,23 @@ impl LocalWrite {
     pub(super) fn append_patch(
         state: &mut ShardState,
         mut spec: WriteSpec,
-        before: Option<&VersionSet>,
+        stored: Option<&Arc<VersionSet>>,
         first: Dot,
-        patch: PatchWrite,
-    ) -> Result<LocalWrite, VersionLimit> {
+        patch: &Patch,
+        write: Write,
+        later: Range<WallTime>,
+    ) -> Result<LocalWrite, ServerError> {
+        let before = stored.map(Arc::as_ref);
+        let patch = PatchWrite { patch, write, later, environment: environment(state, &spec.key) };
         let expires_at = patch.write.expires_at;
         // An earlier attempt may have been applied on replicas that this one has not read.
         let incomplete = patch.write.is_retry && patch.patch.adds();
-        let AppliedPatch { versions, receipt, replicas_read } =
-            before.unwrap_or(&VersionSet::default()).patch(first, patch)?;
+        let applied = before.unwrap_or(&VersionSet::default()).patch(first, patch);
+        if let (Err(ServerError::VersionLimit(VersionLimit::RemovedCounters { .. })), Some(stored)) = (&applied, stored)
+        {
+            state.request_sweep(&spec.key, stored);
+        }
+        let AppliedPatch { versions, receipt, replicas_read } = applied?;
         state.actor.mark_dots_used(first, receipt);
         let expires_at = expires_at.or(versions.fields_expire_at(state.cluster_time()));
         spec.replicas_read = Some(replicas_read);
@@ -137,4 +171,11 @@ impl LocalWrite {
         let superseded = mem::take(&mut self.result.superseded);
         cx.reply(Ok(Reply::Write(WriteResult { context, superseded, quorum, ..self.result })));
     }
+}
+
+fn environment<'a>(state: &'a ShardState, key: &Key) -> WriteEnvironment<'a> {
+    let expired_by = state.view.clock.earliest_time_at(state.now);
+    let grace_ms = u64::try_from(state.tombstone_grace.as_millis()).unwrap_or(u64::MAX);
+    let gc_before = WallTime(expired_by.0.saturating_sub(grace_ms));
+    WriteEnvironment { expired_by, gc_before, version: state.view.version, closed_sums: state.sweeps.closed_sums(key) }
 }

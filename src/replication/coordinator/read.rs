@@ -16,7 +16,7 @@ use super::fanout::{Fanout, on_layout_mismatch};
 use super::responses::Responses;
 use super::staleness;
 use super::write::{PendingWrite, has_seen_operation};
-use crate::causality::{CausalHistory, Context, KeyTtl, Operation, VersionSet};
+use crate::causality::{CausalHistory, Context, KeyTtl, Operation, Removals, VersionSet};
 use crate::io::{Cached, LoadMode, LoadResult, Unreadable};
 use crate::limits::READ_ALL_ONE_IN;
 use crate::peer::background_work::BackgroundWork;
@@ -505,7 +505,7 @@ impl Read {
             behind_context: self.is_behind_context(),
             ..counts
         };
-        let context = versions.context_token(state.context_key, &self.key);
+        let context = versions.context_token(state.context_key, &self.key, state.view.version);
         ReadResult { siblings, fields_expire_at: versions.fields_expire_at(now), context, quorum, replica_names }
     }
 
@@ -672,11 +672,13 @@ impl Read {
 }
 
 fn list_versions(state: &ShardState, key: &Key, versions: &VersionSet) -> VersionList {
-    let infos = versions.as_slice().iter().map(|version| VersionInfo {
+    // The floors are taken out of the sums that they belong to.
+    let removals = Removals::stored_in(versions.as_slice());
+    let infos = versions.as_slice().iter().filter(|version| version.removals().is_none()).map(|version| VersionInfo {
         dot: version.dot,
         node: state.view.actor_name(version.dot.actor),
         field: version.field().cloned(),
-        value: version.client_value(),
+        value: version.client_value(&removals),
         written_at: version.written_at,
         expires_at: version
             .key_ttl()
@@ -685,5 +687,8 @@ fn list_versions(state: &ShardState, key: &Key, versions: &VersionSet) -> Versio
             .or(version.expires_at()),
         operation: version.operation().map(|operation| operation.id.clone()),
     });
-    VersionList { versions: infos.collect(), context: versions.context_token(state.context_key, key) }
+    VersionList {
+        versions: infos.collect(),
+        context: versions.context_token(state.context_key, key, state.view.version),
+    }
 }

@@ -19,9 +19,7 @@ use super::context::{Progress, RequestContext};
 use super::local_write::{LocalWrite, WriteSpec};
 use super::responses::Responses;
 use super::timestamp::{protected_range, timestamp};
-use crate::causality::{
-    Context, ContextKey, Operation, PatchWrite, Replacement, Supersedes, Version, VersionSet, Write,
-};
+use crate::causality::{Context, ContextKey, Operation, Replacement, Supersedes, Version, VersionSet, Write};
 use crate::ids::ClusterVersion;
 use crate::io::Cached;
 use crate::io::arrival::SentAt;
@@ -181,7 +179,7 @@ impl PendingWrite {
                 || state.keys.dedup.replacement(&self.spec.key, operation.hash(), head).is_some()
         });
         let merge_keeps_values = self.read_versions.as_ref().is_some_and(|read| !read.replaces_values_of(head));
-        !replaces_values || may_be_deduplicated || merge_keeps_values || head.has_counters()
+        !replaces_values || may_be_deduplicated || merge_keeps_values || head.has_old_counters()
     }
 
     /// Creates the write's version on top of `newest` and appends it to the WAL. `newest` is kept up to date even if
@@ -239,30 +237,13 @@ impl PendingWrite {
             Payload::Value(value) => write.value = Some(value),
             Payload::Tombstone => {}
             Payload::Patch(patch) => {
-                let patch = PatchWrite {
-                    patch: &patch,
-                    write,
-                    later: protected_range(written_at, state.cluster_time()),
-                    expired_by: state.view.clock.earliest_time_at(state.now),
-                    gc_before: gc_before(state),
-                    version: state.view.version,
-                };
-                let write = LocalWrite::append_patch(state, spec, before, dot, patch)?;
+                let later = protected_range(written_at, state.cluster_time());
+                let write = LocalWrite::append_patch(state, spec, newest.as_ref(), dot, &patch, write, later)?;
                 *newest = Some(Arc::clone(&write.versions));
                 return Ok(write);
             }
         }
-        let (dot, created) = match before {
-            Some(before) if before.has_counters() && state.view.version >= ClusterVersion::FOURTH => {
-                let (last, created) = before.create_and_reset(dot, write, gc_before(state))?;
-                state.actor.mark_dots_used(dot, last);
-                (last, created)
-            }
-            Some(before) => (dot, before.create(dot, write)?),
-            None => (dot, VersionSet::default().create(dot, write)?),
-        };
-        let context = created.delta().context_token(state.context_key, &spec.key);
-        let mut write = LocalWrite::append(state, spec, before, dot, created, context);
+        let mut write = LocalWrite::append_value(state, spec, before, dot, write)?;
         if keeps_later {
             // The delta lacks the history of the replaced versions, which a replica that is behind needs.
             write.delta = Arc::clone(&write.versions);
@@ -396,12 +377,6 @@ impl PendingWrite {
     fn is_on_replica(&self, state: &ShardState) -> bool {
         state.view.is_write_replica(state.view.me, self.spec.partition)
     }
-}
-
-/// Returns the time up to which removed counters have outlived the grace period of tombstones.
-fn gc_before(state: &ShardState) -> WallTime {
-    let grace_ms = u64::try_from(state.tombstone_grace.as_millis()).unwrap_or(u64::MAX);
-    WallTime(state.view.clock.earliest_time_at(state.now).0.saturating_sub(grace_ms))
 }
 
 /// Authenticates and decodes a client's context.

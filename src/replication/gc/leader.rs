@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Instant, Key, NodeId};
+use sloop_wire::types::{ActorId, Instant, Key, NodeId};
 
 use super::GarbageCollector;
 use crate::io::Effect;
@@ -23,9 +23,9 @@ pub(super) struct Round {
     number: u32,
     stage: Stage,
     participants: Vec<NodeId>,
-    /// The keys to collect, with their digests.
-    keys: Vec<(Key, u64)>,
+    subject: Subject,
     /// For each key, whether all replicas that have responded hold it with that digest, and still do at their fence.
+    /// After the fence, a round for floors has such a flag for each actor.
     agreed: Vec<bool>,
     /// Members that have not confirmed the current step.
     unconfirmed: BTreeSet<NodeId>,
@@ -33,6 +33,15 @@ pub(super) struct Round {
     members_to_retry: Vec<NodeId>,
     retry_at: Instant,
     started_at: Instant,
+}
+
+/// What a round removes.
+#[derive(Debug)]
+pub(super) enum Subject {
+    /// These keys, each with its digest.
+    Keys(Vec<(Key, u64)>),
+    /// The [floors](super::floors) that these actors have in a key, each actor with its digest.
+    Floors(Key, Vec<(ActorId, u64)>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +53,8 @@ enum Stage {
     Purge,
     /// The leader purges the keys after all other replicas.
     PurgeLocally,
+    Settle,
+    Close,
     Complete,
 }
 
@@ -56,13 +67,16 @@ impl Round {
         let replicas = view.layout.replicas(self.partition);
         let nodes: Vec<NodeId> = match stage {
             Stage::Agree | Stage::Drain | Stage::Fence => self.participants.clone(),
-            Stage::Hide => replicas.collect(),
+            Stage::Hide | Stage::Settle | Stage::Close => replicas.collect(),
             Stage::Purge => replicas.filter(|node| *node != view.me).collect(),
             Stage::PurgeLocally => vec![view.me],
             Stage::Complete => Vec::new(),
         };
         if nodes.is_empty() && stage == Stage::Purge {
             return self.enter_stage(state, local, Stage::PurgeLocally);
+        }
+        if let (Stage::Settle, Subject::Floors(_, actors)) = (stage, &self.subject) {
+            self.agreed = vec![true; actors.len()];
         }
         self.stage = stage;
         self.unconfirmed = nodes.iter().copied().collect();
@@ -71,14 +85,18 @@ impl Round {
 
     fn send_step(&self, state: &mut ShardState, local: &mut VecDeque<GcRequest>, nodes: Vec<NodeId>) {
         for node in nodes {
-            let step = match self.stage {
-                Stage::Agree if state.view.layout.is_replica(node, self.partition) => GcStep::Agree(self.keys.clone()),
-                Stage::Agree => GcStep::Agree(Vec::new()),
-                Stage::Drain => GcStep::Drain,
-                Stage::Fence => GcStep::Fence,
-                Stage::Hide => GcStep::Hide(self.agreed.clone()),
-                Stage::Purge | Stage::PurgeLocally => GcStep::Purge(self.agreed.clone()),
-                Stage::Complete => unreachable!("a complete round has no participants"),
+            let step = match (self.stage, &self.subject) {
+                (Stage::Agree, Subject::Keys(keys)) if state.view.layout.is_replica(node, self.partition) => {
+                    GcStep::Agree(keys.clone())
+                }
+                (Stage::Agree, _) => GcStep::Agree(Vec::new()),
+                (Stage::Drain, _) => GcStep::Drain,
+                (Stage::Fence, _) => GcStep::Fence,
+                (Stage::Hide, _) => GcStep::Hide(self.agreed.clone()),
+                (Stage::Purge | Stage::PurgeLocally, _) => GcStep::Purge(self.agreed.clone()),
+                (Stage::Settle, Subject::Floors(key, actors)) => GcStep::Settle(key.clone(), actors.clone()),
+                (Stage::Close, _) => GcStep::Close(self.agreed.clone()),
+                (Stage::Settle | Stage::Complete, _) => unreachable!("the round has no such step"),
             };
             let request = GcRequest { partition: self.partition, round: self.number, step };
             if node == state.view.me {
@@ -120,7 +138,7 @@ impl Round {
     ) -> Result<(), FailureReason> {
         let Ok(PeerResponse::Gc(flags)) = response else { return Err(FailureReason::unexpected(from, &response)) };
         match (self.stage, &flags[..]) {
-            (Stage::Agree, _) if flags.len() == self.keys.len() => self.retain_agreed(&flags),
+            (Stage::Agree | Stage::Settle, _) if flags.len() == self.agreed.len() => self.retain_agreed(&flags),
             (Stage::Agree, _) if !state.view.layout.is_replica(from, self.partition) => {}
             (Stage::Drain | Stage::Hide, [false, ..]) => {
                 // Most members are only waiting for one WAL write, so poll quickly at first and then back off.
@@ -130,22 +148,27 @@ impl Round {
                 return Ok(());
             }
             (Stage::Fence, [false, ..]) => return Err(FailureReason::ConcurrentWrite(from)),
-            (Stage::Fence | Stage::Hide, [true, unchanged @ ..]) if unchanged.len() == self.keys.len() => {
+            (Stage::Fence | Stage::Hide, [true, unchanged @ ..]) if unchanged.len() == self.agreed.len() => {
                 self.retain_agreed(unchanged)
             }
             (Stage::Fence, [true]) if !state.view.layout.is_replica(from, self.partition) => {}
-            (Stage::Drain | Stage::Hide | Stage::Purge | Stage::PurgeLocally, [true]) => {}
+            (Stage::Drain | Stage::Hide | Stage::Purge | Stage::PurgeLocally | Stage::Close, [true]) => {}
             _ => return Err(FailureReason::InvalidResponse(from)),
         }
         self.unconfirmed.remove(&from);
         if self.unconfirmed.is_empty() {
+            let is_for_floors = matches!(self.subject, Subject::Floors(..));
             let next = match self.stage {
-                Stage::Agree if self.agreed.contains(&true) => Stage::Drain,
+                Stage::Agree if is_for_floors || self.agreed.contains(&true) => Stage::Drain,
                 Stage::Drain => Stage::Fence,
+                Stage::Fence if is_for_floors => Stage::Settle,
+                Stage::Settle if self.agreed.contains(&true) => Stage::Close,
                 Stage::Fence if self.agreed.contains(&true) => Stage::Hide,
                 Stage::Hide => Stage::Purge,
                 Stage::Purge => Stage::PurgeLocally,
-                Stage::Agree | Stage::Fence | Stage::PurgeLocally | Stage::Complete => Stage::Complete,
+                Stage::Agree | Stage::Fence | Stage::PurgeLocally | Stage::Settle | Stage::Close | Stage::Complete => {
+                    Stage::Complete
+                }
             };
             self.enter_stage(state, local, next);
         }
@@ -154,8 +177,8 @@ impl Round {
 }
 
 impl GarbageCollector {
-    /// Starts a round for these keys and their digests.
-    pub(super) fn start_round(&mut self, state: &mut ShardState, partition: Partition, keys: Vec<(Key, u64)>) {
+    /// Starts a round.
+    pub(super) fn start_round(&mut self, state: &mut ShardState, partition: Partition, subject: Subject) {
         state.stats.rounds += 1;
         let highest_rejected = self.backlogs.get(&partition).map_or(0, |backlog| backlog.highest_round);
         let latest = self.latest_round(state, partition).max(highest_rejected);
@@ -166,8 +189,8 @@ impl GarbageCollector {
             number: latest.saturating_add(1).max(seconds),
             stage: Stage::Agree,
             participants: state.view.gc_participants(partition).map(|member| member.node).collect(),
-            agreed: vec![true; keys.len()],
-            keys,
+            agreed: if let Subject::Keys(keys) = &subject { vec![true; keys.len()] } else { Vec::new() },
+            subject,
             unconfirmed: BTreeSet::new(),
             members_to_retry: Vec::new(),
             retry_at: state.now.instant,
@@ -223,7 +246,8 @@ impl GarbageCollector {
     fn end_round(&mut self, state: &mut ShardState, round: &Round, result: Result<(), FailureReason>) {
         let Round { partition, number, .. } = *round;
         let backlog = self.backlogs.entry(partition).or_default();
-        backlog.has_uncollected_keys |= result.is_err() || round.agreed.contains(&false);
+        let has_keys = matches!(round.subject, Subject::Keys(_));
+        backlog.has_uncollected_keys |= has_keys && (result.is_err() || round.agreed.contains(&false));
         if let Err(reason) = result {
             backlog.cancel_rounds();
             if let FailureReason::Rejected(_, Rejection::StaleRound(latest)) = reason {
@@ -259,7 +283,8 @@ mod tests {
         let mut state =
             ShardState::new(Now::default(), ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view));
         let mut gc = GarbageCollector::default();
-        gc.start_round(&mut state, Partition(0), ["=a", "=b"].map(|key| (Key::new(key).unwrap(), 1)).into());
+        let keys = ["=a", "=b"].map(|key| (Key::new(key).unwrap(), 1));
+        gc.start_round(&mut state, Partition(0), Subject::Keys(keys.into()));
         let [agree, drain, fence, hide] = [vec![true, true], vec![true], vec![true, false, true], vec![true]];
         for flags in [agree, drain, fence, hide] {
             let GcRequest { partition, round, .. } = gc.local_requests.pop_front().unwrap();

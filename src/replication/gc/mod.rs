@@ -6,7 +6,8 @@
 //! A *round* is one run of the protocol below, which removes a batch of keys from one partition. Its *leader* is the
 //! partition's primary replica. The leader takes the keys from a queue in its store ([`sweep`]) once their grace period
 //! is over ([`clock`]). A key whose values have all expired is collected after a shorter delay, once each replica has
-//! checked the expiry itself ([`expired`]). The leader also limits the rate of its rounds ([`pace`]).
+//! checked the expiry itself ([`expired`]). The leader also limits the rate of its rounds ([`pace`]). Rounds of
+//! another kind let a live key forget its removed counters ([`floors`]).
 //!
 //! ```text
 //!   leader: the partition's primary            every participant              every replica
@@ -84,6 +85,7 @@ mod pace;
 mod participant;
 mod leader;
 mod sweep;
+mod floors;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -184,6 +186,7 @@ impl GarbageCollector {
             }
             self.earliest_deletion = self.find_earliest_deletion(state);
             self.save_clock(state);
+            self.start_sweep(state);
         }
     }
 

@@ -13,6 +13,7 @@ use sloop_wire::types::{Instant, Key};
 use super::GarbageCollector;
 use super::clock::{expiry_delay, millis, retry_delay};
 use super::expired::{drop_values_of, overwrite};
+use super::floors::Settlement;
 use crate::causality::{AcceptorRecord, Floor, Register, VersionSet};
 use crate::ids::Lsn;
 use crate::io::{LoadMode, LoadResult};
@@ -35,6 +36,7 @@ pub(super) struct Participant {
     pending: Option<PendingAgree>,
     /// The last WAL record with which this round has dropped the fields of a key.
     fields_dropped_at: Option<Lsn>,
+    settlement: Option<Settlement>,
 }
 
 /// A key that the leader wants to collect.
@@ -98,6 +100,7 @@ impl Participant {
         self.discard_keys(state);
         self.drain_barrier = None;
         self.fields_dropped_at = None;
+        self.settlement = None;
         if let Some(PendingAgree { reply_to: Some(reply_to), .. }) = self.pending.take() {
             state.respond_if_pending(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
         }
@@ -155,6 +158,15 @@ impl Participant {
                 }
                 let lsn = self.purge(state, &agreed);
                 return respond_once_durable(state, reply_to, PeerResponse::Gc(vec![true]), lsn);
+            }
+            GcStep::Settle(key, actors) if is_current && self.settlement.is_none() => {
+                if state.wal_failed {
+                    return Some(PeerResponse::Rejected(Rejection::WalFailed));
+                }
+                return self.settlement.insert(Settlement::new(key, actors, reply_to)).start(state, partition, round);
+            }
+            GcStep::Close(agreed) if is_current => {
+                self.settlement.take().map(|settlement| settlement.close(state, &agreed)).is_some()
             }
             _ => return Some(PeerResponse::Rejected(Rejection::StaleRound(latest))),
         };
@@ -328,6 +340,22 @@ impl GarbageCollector {
             (Some(response), Some(reply_to)) => state.respond(reply_to.requester, response),
             (Some(response), None) => self.on_round_response(state, partition, round, state.view.me, Ok(response)),
             (None, _) => {}
+        }
+    }
+
+    /// Passes the result of a load to its `Settle` step, unless a later round has started.
+    pub(crate) fn on_swept_key_loaded(
+        &mut self,
+        state: &mut ShardState,
+        partition: Partition,
+        round: u32,
+        result: LoadResult,
+    ) {
+        let participant = self.participants.get_mut(&partition).filter(|participant| participant.round == round);
+        if let Some(settlement) = participant.and_then(|participant| participant.settlement.as_mut())
+            && let Some(response) = settlement.on_loaded(state, result.ok().flatten().as_deref())
+        {
+            self.on_round_response(state, partition, round, state.view.me, Ok(response));
         }
     }
 

@@ -16,6 +16,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, WallTime};
 
 use super::clock::millis;
+use super::leader::Subject;
 use super::{GRACE_WHEN_FULL, GarbageCollector, is_stable};
 use crate::causality::deletion::{GcQueue, QueuePage, QueuePosition, QueueRange};
 use crate::io::{Effect, Unreadable};
@@ -135,6 +136,10 @@ impl Default for SweepState {
 }
 
 impl SweepState {
+    pub(super) fn has_page_in_progress(&self) -> bool {
+        self.page_keys > 0
+    }
+
     /// Lowers a cursor's bound, if necessary, to include an entry with this deletion time.
     fn record_entry(&mut self, cursor: Cursor, time: WallTime) {
         let oldest = &mut self.oldest_deletions[cursor as usize];
@@ -368,10 +373,19 @@ impl GarbageCollector {
         backlog.page_keys = page.entries.len();
         let keys: Vec<_> = page.entries.into_iter().map(|(position, digest)| (position.key, digest)).collect();
         match action {
-            Action::Collect if !keys.is_empty() => self.start_round(state, partition, keys),
+            Action::Collect if !keys.is_empty() => self.start_round(state, partition, Subject::Keys(keys)),
             Action::DropValues => self.start_dropping_values(state, partition, keys),
             Action::Collect | Action::Probe => self.on_page_done(state, partition),
         }
+    }
+
+    /// Keeps other rounds out of a partition until [`GarbageCollector::on_page_done`], as a page in progress does.
+    pub(super) fn reserve_partition(&mut self, partition: Partition) {
+        self.waiting_partitions.retain(|other| *other != partition);
+        self.pages_in_progress += 1;
+        let backlog = self.backlogs.entry(partition).or_default();
+        backlog.page_keys = 1;
+        backlog.is_sweeping = true;
     }
 
     /// Finishes a page, and continues with the next waiting partition.

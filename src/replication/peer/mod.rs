@@ -11,7 +11,7 @@ use bytes::Bytes;
 use sloop_wire::message::{OperationNumber, Outcome, Request};
 use sloop_wire::request::request_bytes;
 use sloop_wire::ring::{LayoutId, Partition, Ring};
-use sloop_wire::types::{Key, NodeId, WallTime};
+use sloop_wire::types::{ActorId, Key, NodeId, WallTime};
 
 use super::causality::{AcceptorRecord, Ballot, CausalHistory, OperationHash, Replacement, VersionSet};
 use super::limits::MIN_LARGE_SET_BYTES;
@@ -280,6 +280,11 @@ pub enum GcStep {
     Hide(Vec<bool>),
     /// Tells the replicas to remove keys durably. The flags refer to the keys of [`GcStep::Agree`].
     Purge(Vec<bool>),
+    /// Asks the replicas, after the fence, for which of these actors the key has this digest of their dots and sums.
+    /// It needs cluster version 5.
+    Settle(Key, Vec<(ActorId, u64)>),
+    /// Tells the replicas whose removed sums are closed. The flags refer to the actors of [`GcStep::Settle`].
+    Close(Vec<bool>),
 }
 
 /// Versions for the receiver to merge.
@@ -372,8 +377,9 @@ pub enum PeerResponse {
     Pulled(Box<PulledPage>),
     /// For each partition of [`PeerRequest::Recover`], the receiver's state, or `None` if it is not a replica.
     Acceptors(Box<[Option<AcceptorState>]>),
-    /// For [`GcStep::Agree`], whether the receiver holds each key with the given digest. For every other step, one flag
-    /// that says whether the step is complete. For [`GcStep::Fence`], a flag for each key follows it.
+    /// For [`GcStep::Agree`], whether the receiver holds each key with the given digest, and for
+    /// [`GcStep::Settle`] likewise for each actor. For every other step, one flag that says whether the step is complete.
+    /// For [`GcStep::Fence`], a flag for each key follows it.
     Gc(Vec<bool>),
     /// A vote for a prepare.
     Promise {
@@ -597,7 +603,8 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
         PeerRequest::Recover(partitions) => partitions.iter().map(|(_, leaves)| 2 + 8 * leaves.encode().count()).sum(),
         PeerRequest::Gc(gc) => match &gc.step {
             GcStep::Agree(keys) => keys.iter().map(|(key, _)| key.as_bytes().len() + 10).sum(),
-            GcStep::Drain | GcStep::Fence | GcStep::Hide(_) | GcStep::Purge(_) => 0,
+            GcStep::Settle(key, actors) => key.as_bytes().len() + 16 * actors.len(),
+            GcStep::Drain | GcStep::Fence | GcStep::Hide(_) | GcStep::Purge(_) | GcStep::Close(_) => 0,
         },
         PeerRequest::Fetch(_) | PeerRequest::Compare(_) => 0,
         PeerRequest::Vote(vote) => vote.register().map_or(0, |register| register.bytes()),

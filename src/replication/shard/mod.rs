@@ -622,6 +622,7 @@ impl Shard {
             LoadPurpose::Hint(hint) => hint_replay::on_loaded(state, hint, result),
             LoadPurpose::Push(id, key) => repair.on_session_input(state, id, SessionInput::Loaded(key, result)),
             LoadPurpose::Agree(partition, round, index) => gc.on_key_loaded(state, (partition, round, index), result),
+            LoadPurpose::Settle(partition, round) => gc.on_swept_key_loaded(state, partition, round, result),
         }
     }
 

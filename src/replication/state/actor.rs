@@ -48,11 +48,10 @@ impl Actor {
         self.counter = dot.counter;
     }
 
-    /// Records that versions were created with the dots from `first` up to, but excluding, `end`.
-    pub(crate) fn mark_dots_used(&mut self, first: Dot, end: Dot) {
-        for counter in first.counter..end.counter {
-            self.mark_dot_used(Dot { counter, ..first });
-        }
+    /// Records that versions were created with the dots from `first` through `last`.
+    pub(crate) fn mark_dots_used(&mut self, first: Dot, last: Dot) {
+        self.mark_dot_used(first);
+        self.counter = last.counter;
     }
 
     /// Returns whether a history contains dots of this actor that this shard never created. Such a history predates a

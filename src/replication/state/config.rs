@@ -75,6 +75,8 @@ pub struct ShardConfig {
     /// The age at which tombstones may be garbage-collected, like `gc_grace_seconds` in Cassandra. It must exceed the
     /// deduplication window.
     pub tombstone_grace: Duration,
+    /// The number of floors from which a key is swept.
+    pub min_swept_floors: usize,
     /// The time from the last [`Effect::SaveClock`](crate::io::Effect::SaveClock) that reached the disk.
     pub saved_clock: Option<WallTime>,
     /// Runs the programs that this shard proposes. Without one, they are rejected.
@@ -107,6 +109,7 @@ impl ShardConfig {
             hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
             avoids_slow_nodes: true,
             tombstone_grace: limits::TOMBSTONE_GRACE,
+            min_swept_floors: limits::MIN_SWEPT_FLOORS,
             saved_clock: None,
             interpreter: None,
         }

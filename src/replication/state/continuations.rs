@@ -168,6 +168,8 @@ pub(crate) enum LoadPurpose {
     Push(SessionId, Key),
     /// The `Agree` step of a garbage collection round: the partition, the round number and the index of the key.
     Agree(Partition, u32, usize),
+    /// The `Settle` step of a round for floors: the partition and the round number.
+    Settle(Partition, u32),
 }
 
 /// A task that runs once the newest versions of its key are in memory.

@@ -290,6 +290,7 @@ impl ShardState {
         if self.wal_failed || (is_known && replaced.is_empty()) {
             let lsn = self.lsn_of(key);
             if is_known {
+                self.consider_sweep(key, &merged);
                 self.record_change(key, newest.as_deref(), &incoming, 0, lsn);
             }
             return (newest, lsn);
@@ -420,6 +421,9 @@ impl ShardState {
             let is_new = leaf_delta.before.queue().is_none();
             let queued = QueuedKey { partition: self.ring.partition(&key), deletion, is_new };
             self.keys.unsynced_deletions.push_back((lsn, queued));
+        }
+        if let Some(versions) = &versions {
+            self.consider_sweep(&key, versions);
         }
         self.watches.on_changed(self.ring, &key);
         self.fences.unwatch_key(&key);

@@ -18,6 +18,7 @@ mod watches;
 pub(crate) mod continuations;
 pub(crate) mod request_table;
 pub(crate) mod fences;
+pub(crate) mod sweeps;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -45,6 +46,7 @@ use self::rpc::network_time::NetworkWaits;
 use self::rpc::offers::Offers;
 use self::rpc::pings::Pings;
 use self::store_reads::StoreReads;
+use self::sweeps::Sweeps;
 use self::watches::Watches;
 use crate::ballots::Ballots;
 use crate::ballots::acceptor_status::AcceptorStatuses;
@@ -139,6 +141,7 @@ pub(crate) struct ShardState {
     /// The outcomes of the gets of listings, until the coordinator takes them.
     pub(crate) finished_subrequests: Vec<(SubrequestId, Outcome)>,
     pub(crate) fences: Fences,
+    pub(crate) sweeps: Sweeps,
     pub(crate) stats: Stats,
 }
 
@@ -211,6 +214,7 @@ impl ShardState {
             maybe_written: BTreeMap::new(),
             finished_subrequests: Vec::new(),
             fences: Fences::new(seed),
+            sweeps: Sweeps::new(config.min_swept_floors),
             stats: Stats::default(),
         }
     }

@@ -96,7 +96,10 @@ impl ShardState {
     pub(crate) fn load(&mut self, purpose: LoadPurpose, key: Key, mode: LoadMode) {
         let id = LoadId(self.store_reads.next_id());
         // Background work loads many keys at once, which then wait for each other.
-        if !matches!(purpose, LoadPurpose::Hint(_) | LoadPurpose::Push(..) | LoadPurpose::Agree(..)) {
+        if !matches!(
+            purpose,
+            LoadPurpose::Hint(_) | LoadPurpose::Push(..) | LoadPurpose::Agree(..) | LoadPurpose::Settle(..)
+        ) {
             self.lag.on_load(self.now.instant, id);
         }
         self.load_as(id, purpose, key, mode);

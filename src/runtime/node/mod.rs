@@ -203,6 +203,7 @@ impl Node {
                 hedge_percent: config.hedge_percent,
                 avoids_slow_nodes: config.avoids_slow_nodes,
                 tombstone_grace: config.tombstone_grace,
+                min_swept_floors: sloop_replication::limits::MIN_SWEPT_FLOORS,
                 saved_clock: metadata.clock,
             };
             let mut engine =

@@ -160,6 +160,8 @@ points! {
         RoundFence "gc round: fence",
         RoundHide "gc round: hide",
         RoundPurge "gc round: purge",
+        RoundSettle "gc round: settle",
+        RoundClose "gc round: close",
     }
     PeerResponse {
         RejectedLayout "rejected: another layout",
@@ -287,6 +289,8 @@ impl Coverage {
                 GcStep::Fence => CoveragePoint::RoundFence,
                 GcStep::Hide(_) => CoveragePoint::RoundHide,
                 GcStep::Purge(_) => CoveragePoint::RoundPurge,
+                GcStep::Settle(..) => CoveragePoint::RoundSettle,
+                GcStep::Close(_) => CoveragePoint::RoundClose,
             },
         });
     }

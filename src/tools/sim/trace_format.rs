@@ -166,6 +166,8 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
                 GcStep::Fence => "fence",
                 GcStep::Hide(_) => "hide",
                 GcStep::Purge(_) => "purge",
+                GcStep::Settle(..) => "settle",
+                GcStep::Close(_) => "close",
             };
             format!("gc {:?} round {}: {step}", gc.partition, gc.round)
         }

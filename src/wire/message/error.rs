@@ -262,6 +262,11 @@ pub enum ContextError {
     /// The context belongs to another key. A write with it could replace versions that the writer has not seen.
     #[error("the context belongs to another key: read this key and use that context")]
     WrongKey,
+    /// The counts that were read did not fit into the context, so a write with it could not remove exactly those.
+    #[error(
+        "the key has too many counters for a write with a context: remove some by name, or write without a context"
+    )]
+    TooManyCounters,
 }
 
 /// A write would exceed a limit on the versions of its key, so no version was created.
@@ -292,6 +297,12 @@ pub enum VersionLimit {
     /// The fields of a patch or its key would exceed [`MAX_FIELDS_BYTES`](crate::limits::MAX_FIELDS_BYTES).
     #[error("the fields would take {bytes} bytes, but the limit is {max}: put large values under keys of their own")]
     FieldBytes { bytes: usize, max: usize },
+    /// A new counter has to wait until the key remembers at most [`MAX_REMOVED_SUMS`](crate::limits::MAX_REMOVED_SUMS).
+    #[error(
+        "the key takes no new counter while it remembers {floors} parts of removed ones, and the limit is {max}: retry \
+         in a few seconds, once all nodes are up"
+    )]
+    RemovedCounters { floors: usize, max: usize },
 }
 
 /// The condition under which a conditional write applies.

@@ -22,7 +22,7 @@ pub enum FieldChange {
     Set(Value),
     /// Removes the value of this name, and takes the adds that the coordinator has seen out of the counter.
     Remove,
-    /// Adds to the counter, which starts at 0 and wraps around.
+    /// Adds to the counter, which starts at 0. The count must stay within the range of an `i64`.
     Add(i64),
     /// Sets the counter, apart from concurrent adds. Unlike an add, this is idempotent, which keeps a restore exact.
     SetCount(i64),
@@ -140,11 +140,12 @@ impl Patch {
         if self.bytes() > MAX_FIELDS_BYTES {
             return Err(VersionLimit::FieldBytes { bytes: self.bytes(), max: MAX_FIELDS_BYTES }.into());
         }
+        let sets_count = |(_, change): &(_, FieldChange)| matches!(change, FieldChange::SetCount(_));
         match self.ttl {
             PatchTtl::Clear if self.options.expiry.is_some() => {
                 Err(malformed("the patch both sets and clears the TTL: do only one"))
             }
-            PatchTtl::PerField if self.needs_key_ttl() => {
+            PatchTtl::PerField if self.needs_key_ttl() && !self.changes.iter().any(sets_count) => {
                 Err(malformed("the patch has an expiry for the fields that it sets, but sets none: omit the expiry"))
             }
             _ => Ok(()),

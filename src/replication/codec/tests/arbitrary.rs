@@ -518,6 +518,9 @@ fn repair_request() -> BoxedStrategy<PeerRequest> {
         Just(GcStep::Drain),
         bits().prop_map(GcStep::Hide),
         bits().prop_map(GcStep::Purge),
+        (key(), vec((any::<u64>().prop_map(ActorId), any::<u64>()), 0..5))
+            .prop_map(|(key, actors)| GcStep::Settle(key, actors)),
+        bits().prop_map(GcStep::Close),
     ];
     let gc =
         (partition(), any::<u32>(), step).prop_map(|(partition, round, step)| GcRequest { partition, round, step });

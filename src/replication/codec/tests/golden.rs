@@ -20,7 +20,7 @@ use smallvec::smallvec;
 use super::*;
 use crate::causality::{
     Ballot, CausalHistory, DotRange, Operation, OperationHash, OperationResult, PatchWrite, Register, ReplacedRetry,
-    Replacement, Supersedes, Verdict, Version, VersionExtras, VersionSet, Write,
+    Replacement, Supersedes, Verdict, Version, VersionExtras, VersionSet, Write, WriteEnvironment,
 };
 use crate::changes::{LogBlock, LogPage, LogPosition, LogQuery, SegmentName};
 use crate::codec::peer::{
@@ -608,6 +608,8 @@ fn peer_requests() -> Vec<Sample> {
         ("gc-agree", gc(GcStep::Agree(vec![(key("cart:17"), 0x1234)]))),
         ("gc-drain", gc(GcStep::Drain)),
         ("gc-hide", gc(GcStep::Hide(vec![true, false, true]))),
+        ("gc-settle", gc(GcStep::Settle(key("cart:17"), vec![(ActorId(0xa), 0x1234)]))),
+        ("gc-close", gc(GcStep::Close(vec![true, false]))),
         ("gc-purge", gc(GcStep::Purge(vec![false; 9]))),
     ];
     let sender = SenderState { time_upper_bound: Some(WallTime(0x1234)), ..SENDER };
@@ -709,16 +711,27 @@ fn stored() -> Vec<Sample> {
         &Patch::new(key("k"), vec![("a".into(), FieldChange::Set(text("2"))), ("n".into(), FieldChange::Add(-2))]);
     let operation = operation_id().map(|id| Operation::new(id, patch.digest()));
     let write = Write { operation, ..Write::for_test(None, Supersedes::All) };
-    let patch = PatchWrite { version: ClusterVersion::THIRD, ..PatchWrite::for_test(patch, write) };
-    let fields = VersionSet::default().patch(dot(0xa, 1), patch).unwrap().versions;
+    let patched = |versions: &VersionSet, first, patch, write, version| {
+        let mut patch = PatchWrite::for_test(patch, write);
+        patch.environment.version = version;
+        versions.patch(first, patch).unwrap().versions
+    };
+    let fields = patched(&VersionSet::default(), dot(0xa, 1), patch, write, ClusterVersion::THIRD);
     let patch = &Patch::new(key("k"), vec![("m".into(), FieldChange::Add(1)), ("n".into(), FieldChange::Remove)]);
     let write =
         Write { written_at: WallTime(5), expires_at: Some(WallTime(9)), ..Write::for_test(None, Supersedes::All) };
-    let markers = fields.patch(dot(0xb, 1), PatchWrite::for_test(patch, write)).unwrap().versions;
+    let markers = patched(&fields, dot(0xb, 1), patch, write.clone(), ClusterVersion::FOURTH);
+    let patch =
+        &Patch::new(key("k"), vec![("m".into(), FieldChange::Add(-300)), ("n".into(), FieldChange::SetCount(1))]);
+    let sums = patched(&VersionSet::default(), dot(0xa, 1), patch, write, ClusterVersion::FIFTH);
+    let environment = WriteEnvironment::for_test(WallTime(6));
+    let removals = sums.replace(dot(0xb, 1), Write::for_test(None, Supersedes::All), &environment).unwrap();
     vec![
         Sample::versions("empty", VersionSet::default()),
         Sample::versions("fields", fields),
         Sample::versions("markers", markers),
+        Sample::versions("sums", sums),
+        Sample::versions("removals", removals.created.versions),
         Sample::versions("two", two_versions()),
         Sample::versions("all", all),
         Sample::versions("register", register.into_versions(7, Some(text("-1")), WallTime(1), None)),

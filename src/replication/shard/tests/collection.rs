@@ -84,6 +84,6 @@ fn expired_fields_are_dropped_durably_before_any_purge() {
             harness.sync();
         }
         expect(&mut harness, GcStep::Hide(vec![true]), &PeerResponse::Gc(vec![true, !is_written_after_fence]));
-        assert_eq!(harness.durable[&key("a")].has_counters(), is_written_after_fence);
+        assert_eq!(harness.durable[&key("a")].with_values().next().is_some(), is_written_after_fence);
     }
 }

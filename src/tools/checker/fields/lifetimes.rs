@@ -1,8 +1,8 @@
 //! Decides when the fields of a key may have expired with it, and when they must have.
 //!
-//! A patch with a TTL writes a *lifetime*, which a later one, a put or a delete replaces. Of concurrent lifetimes, the
-//! last to end counts. Whoever sees a lifetime but not its renewal finds the key expired. For a get that is temporary,
-//! but a patch then removes the fields for good.
+//! A patch with a TTL writes a *lifetime*, which a later one replaces. Of concurrent lifetimes, the last to end counts.
+//! Whoever sees a lifetime but not its renewal finds the key expired. For a get that is temporary, but a patch then
+//! removes the fields for good. A put or delete ends a lifetime only for the patches that have seen it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,10 +20,19 @@ pub(super) struct Lifetimes<'a> {
     writes: &'a [Write<'a>],
     /// Those of them that set or clear the TTL.
     lifetimes: Vec<&'a Write<'a>>,
-    /// For a get or a listing, the time before which writes may have expired with the key.
-    expired_before: BTreeMap<OpId, Timestamp>,
-    /// The earliest time at which a patch may have removed expired fields.
-    pub(super) first_expiry: Timestamp,
+    /// Those of them that are puts or deletes, and may replace a lifetime.
+    overwrites: Vec<&'a Write<'a>>,
+    operations: BTreeMap<OpId, &'a Operation>,
+    /// The lifetimes that some read may find expired.
+    expiries: Vec<Expiry<'a>>,
+}
+
+/// A lifetime that ends.
+struct Expiry<'a> {
+    lifetime: &'a Write<'a>,
+    renewals: Vec<Renewal<'a>>,
+    /// The earliest time at which a write may have removed the expired fields.
+    removed_at: Timestamp,
 }
 
 /// A write that keeps a lifetime from ending.
@@ -33,11 +42,32 @@ struct Renewal<'a> {
     holds_until: Timestamp,
 }
 
+impl Expiry<'_> {
+    /// Returns whether an operation that runs until `end` may find the lifetime expired.
+    fn may_be_found_by(&self, operation: &Operation, end: Timestamp, timeline: &Timeline) -> bool {
+        let is_renewed =
+            |renewal: &Renewal<'_>| end < renewal.holds_until && renewal.write.is_seen_by(operation, timeline);
+        self.lifetime.expiry.0 <= end && self.lifetime.operation.start <= end && !self.renewals.iter().any(is_renewed)
+    }
+
+    fn may_affect(&self, read: &Operation, timeline: &Timeline) -> bool {
+        self.removed_at <= read.end || self.may_be_found_by(read, read.end, timeline)
+    }
+}
+
 impl<'a> Lifetimes<'a> {
-    pub(super) fn new(writes: &'a [Write<'a>], operations: &[Operation], timeline: &'a Timeline) -> Lifetimes<'a> {
+    pub(super) fn new(writes: &'a [Write<'a>], operations: &'a [Operation], timeline: &'a Timeline) -> Lifetimes<'a> {
         let lifetimes = Vec::from_iter(writes.iter().filter(|write| is_lifetime(write)));
-        let mut this =
-            Lifetimes { timeline, writes, lifetimes, expired_before: BTreeMap::new(), first_expiry: Timestamp::NEVER };
+        let overwrites = writes.iter().filter(|write| write.patch().is_none() && write.replaces != Replaces::Nothing);
+        let by_id = BTreeMap::from_iter(operations.iter().map(|operation| (operation.id, operation)));
+        let mut this = Lifetimes {
+            timeline,
+            writes,
+            lifetimes,
+            overwrites: overwrites.collect(),
+            operations: by_id,
+            expiries: vec![],
+        };
         let reads = Vec::from_iter(operations.iter().filter(|read| matches!(read.action, Action::Read | Action::List)));
         let sources = BTreeSet::from_iter(writes.iter().filter_map(|write| match write.replaces {
             Replaces::Context(source) => Some(source),
@@ -48,19 +78,12 @@ impl<'a> Lifetimes<'a> {
         let patches = writes.iter().filter(|write| write.patch().is_some());
         let removers = Vec::from_iter(removers.chain(patches.map(|patch| (patch.operation, patch.settled_at))));
         for lifetime in writes.iter().filter(|write| is_lifetime(write) && write.expiry.0 < Timestamp::NEVER) {
-            let renewals = this.renewals(lifetime);
-            let may_find_expired = |operation: &Operation, end: Timestamp| {
-                let is_renewed =
-                    |renewal: &Renewal<'_>| end < renewal.holds_until && renewal.write.is_seen_by(operation, timeline);
-                lifetime.expiry.0 <= end && lifetime.operation.start <= end && !renewals.iter().any(is_renewed)
-            };
-            let removers = removers.iter().filter(|(operation, end)| may_find_expired(operation, *end));
+            let mut expiry = Expiry { lifetime, renewals: this.renewals(lifetime), removed_at: Timestamp::NEVER };
+            let removers = removers.iter().filter(|(operation, end)| expiry.may_be_found_by(operation, *end, timeline));
             let removed_at = removers.map(|(operation, _)| operation.start.max(lifetime.expiry.0)).min();
-            let removed_at = removed_at.unwrap_or(Timestamp::NEVER);
-            this.first_expiry = this.first_expiry.min(removed_at);
-            for read in reads.iter().filter(|read| removed_at <= read.end || may_find_expired(read, read.end)) {
-                let time = this.expired_before.entry(read.id).or_insert(Timestamp(0));
-                *time = lifetime.expiry.1.max(*time);
+            expiry.removed_at = removed_at.unwrap_or(Timestamp::NEVER);
+            if reads.iter().any(|read| expiry.may_affect(read, timeline)) {
+                this.expiries.push(expiry);
             }
         }
         this
@@ -79,7 +102,7 @@ impl<'a> Lifetimes<'a> {
         let shortening = Vec::from_iter(self.writes.iter().filter(may_shorten));
         let mut renewals = vec![];
         for write in self.writes.iter().filter(|write| write.acknowledged_at < lifetime.expiry.0) {
-            if self.must_replace(write, lifetime) {
+            if write.patch().is_some() && self.must_replace(write, lifetime) {
                 renewals.push(Renewal { write, holds_until: Timestamp::NEVER });
             } else if outlasts(write) && write.operation.start > lifetime.cutoff {
                 let first = shortening.iter().find(|other| other.cutoff >= write.operation.start);
@@ -95,9 +118,30 @@ impl<'a> Lifetimes<'a> {
         replaces_ttl && write.is_complete() && lifetime.precedes(write.operation, self.timeline)
     }
 
-    /// Returns whether `read` may find that what was written at `time` has expired with the key.
-    pub(super) fn may_have_expired(&self, time: Timestamp, read: &Operation) -> bool {
-        self.expired_before.get(&read.id).is_some_and(|expired_before| time <= *expired_before)
+    /// Returns whether `read` may find that what a patch has written has expired with the key.
+    pub(super) fn may_have_expired(&self, patch: OpId, read: &Operation) -> bool {
+        let patch = self.operations[&patch];
+        self.expiries.iter().any(|expiry| {
+            patch.start <= expiry.lifetime.expiry.1
+                && expiry.may_affect(read, self.timeline)
+                && !self.is_ended_for(expiry.lifetime, patch)
+        })
+    }
+
+    /// Returns whether `patch` must have seen a put or delete that had seen `lifetime`.
+    fn is_ended_for(&self, lifetime: &Write<'_>, patch: &Operation) -> bool {
+        let started_by = |time| self.overwrites.partition_point(|write| write.operation.start <= time);
+        let between = self.overwrites.get(started_by(lifetime.operation.start)..started_by(patch.start));
+        between.unwrap_or_default().iter().any(|write| {
+            let has_seen = match write.replaces {
+                Replaces::Context(source) => {
+                    let source = self.operations[&source];
+                    source.action == Action::Read && lifetime.precedes(source, self.timeline)
+                }
+                _ => self.must_replace(write, lifetime),
+            };
+            has_seen && write.precedes(patch, self.timeline)
+        })
     }
 
     /// Checks that `read` returns no field or counter that has expired with the key.
@@ -117,17 +161,28 @@ impl<'a> Lifetimes<'a> {
         // Whoever has replaced `last` has seen the same fields, and has removed them or given them a new lifetime.
         let current = started.iter().filter(|lifetime| lifetime.settled_at >= last.operation.start);
         let earliest_end = current.map(|lifetime| lifetime.expiry.0).min()?;
+        // A put or delete leaves the lifetime to the other fields, except those that may have been written after it.
+        let is_over = started.iter().all(|other| {
+            other.expiry.1 < read.start || (other.expiry.1 == Timestamp::NEVER && self.must_replace(last, other))
+        });
+        let is_before = |write: &&&Write<'_>| last.ran_on_replica() && write.precedes(last.operation, self.timeline);
+        let overwritten_at = self.overwrites.iter().find(|write| !is_before(write)).map(|write| write.operation.start);
+        let forgotten_at = earliest_end + self.timeline.tombstone_grace - self.timeline.clock_error;
         let is_covered = |write: &Write<'_>| {
+            let is_left_to_it = is_over
+                && overwritten_at.is_none_or(|time| write.settled_at < time)
+                && self.timeline.quiescence_after(write.acknowledged_at).min(read.end) < forgotten_at;
             write.cutoff < earliest_end
-                && (write.operation.id == last.operation.id
-                    || (last.ran_on_replica() && write.precedes(last.operation, self.timeline)))
+                && (write.operation.id == last.operation.id || is_before(&&write) || is_left_to_it)
         };
         let has_expired = |field: &Field, value: &Value| {
             let sets =
                 |patch: &Patch| patch.set.get(&*field.name).is_some_and(|set| set.as_bytes() == value.as_bytes());
             let mut writers =
                 self.writes.iter().take_while(|write| write.operation.start <= read.end).filter(|write| {
-                    if field.is_counter { write.may_change(&field.name) } else { write.patch().is_some_and(sets) }
+                    write.patch().is_some_and(|patch| {
+                        if field.is_counter { patch.add.contains_key(&*field.name) } else { sets(patch) }
+                    })
                 });
             writers.next().is_some_and(is_covered) && writers.all(is_covered)
         };

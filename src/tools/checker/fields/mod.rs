@@ -13,14 +13,14 @@ use sloop_wire::types::{Key, Value};
 
 use self::counter::Counter;
 use self::lifetimes::Lifetimes;
-use crate::history::{Action, OpId, Operation, Outcome, Patch, Replaces, Timeline, Timestamp};
+use crate::history::{Action, OpId, Operation, Outcome, Patch, Replaces, Timeline};
 use crate::ordinary::{self, FieldRules, Write};
 use crate::violation::{Violation, ViolationKind};
 
 /// The rules of one field or counter.
 struct Rules<'a> {
     lifetimes: &'a Lifetimes<'a>,
-    counter: Option<&'a Counter<'a>>,
+    counter: Option<&'a Counter>,
 }
 
 impl FieldRules for Rules<'_> {
@@ -28,12 +28,8 @@ impl FieldRules for Rules<'_> {
         self.counter.is_some()
     }
 
-    fn may_have_expired(&self, time: Timestamp, read: &Operation) -> bool {
-        self.lifetimes.may_have_expired(time, read)
-    }
-
-    fn may_count_again(&self, add: &Write<'_>, remove: &Write<'_>, read: &Operation) -> bool {
-        self.counter.is_some_and(|counter| counter.may_count_again(add, remove, read))
+    fn may_have_expired(&self, write: OpId, read: &Operation) -> bool {
+        self.lifetimes.may_have_expired(write, read)
     }
 }
 
@@ -53,7 +49,7 @@ pub(crate) fn check(key: &Key, operations: &[Operation], timeline: &Timeline) ->
     violations.extend(operations.iter().filter_map(|read| lifetimes.check(key, read)));
     for field in fields {
         let counter = field.as_ref().filter(|field| field.is_counter);
-        let counter = counter.map(|field| Counter::new(&field.name, &writes, &originals, &lifetimes, timeline));
+        let counter = counter.map(|field| Counter::new(&field.name, &writes));
         let rules = Rules { lifetimes: &lifetimes, counter: counter.as_ref() };
         let projected = project(field.as_ref(), rules.counter, operations);
         for mut violation in ordinary::check(key, &projected, timeline, field.is_some().then_some(&rules)) {
@@ -75,7 +71,7 @@ fn patches(operations: &[Operation]) -> impl Iterator<Item = (&Operation, &Patch
 }
 
 /// Returns the history of one field or, for `None`, of the values of puts.
-fn project(field: Option<&Field>, counter: Option<&Counter<'_>>, operations: &[Operation]) -> Vec<Operation> {
+fn project(field: Option<&Field>, counter: Option<&Counter>, operations: &[Operation]) -> Vec<Operation> {
     let is_counter = counter.is_some();
     let written_by = |patch: &Patch| patch.writes().find(|(other, _)| Some(other) == field).map(|(_, value)| value);
     let patch_ids = BTreeSet::from_iter(patches(operations).map(|(operation, _)| operation.id));
@@ -106,7 +102,7 @@ fn project(field: Option<&Field>, counter: Option<&Counter<'_>>, operations: &[O
             Outcome::Fields { values, level } => {
                 let values = values.iter().filter(|(other, _)| other.as_ref() == field).map(|(_, value)| value);
                 let mut values: Vec<Value> = match counter {
-                    Some(counter) => values.flat_map(|count| counter.adds_in(count, operation)).collect(),
+                    Some(counter) => values.flat_map(|count| counter.adds_in(count)).collect(),
                     None => values.cloned().collect(),
                 };
                 values.sort();
@@ -224,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn count_is_the_sum_of_the_adds_that_the_latest_remove_had_not_seen() {
+    fn count_is_the_sum_of_the_adds_that_no_remove_has_seen() {
         let remove = r#""remove":["n"]"#;
         let mut patches = vec![
             (1, 2, r#""add":{"n":256}"#),
@@ -237,7 +233,7 @@ mod tests {
         assert_eq!(count_verdict(&patches, 20, -15), ["resurrected"]);
         assert_eq!(count_verdict(&patches, 20, 17), ["phantom-value"]);
         patches.push((3, 9, remove));
-        assert_eq!(count_verdict(&patches, 20, -15), [""; 0], "the other remove may have won");
+        assert_eq!(count_verdict(&patches, 20, -15), ["resurrected"], "one remove has seen that add");
         assert_eq!(count_verdict(&patches, 20, 257), ["resurrected"], "both have seen the first add");
     }
 

@@ -37,11 +37,8 @@ pub(crate) trait FieldRules {
     /// Returns whether the values are the adds of a counter.
     fn is_counter(&self) -> bool;
 
-    /// Returns whether the TTL of the key may have ended between `time` and the read.
-    fn may_have_expired(&self, time: Timestamp, read: &Operation) -> bool;
-
-    /// Returns whether the read may count an add that has been removed.
-    fn may_count_again(&self, add: &Write<'_>, remove: &Write<'_>, read: &Operation) -> bool;
+    /// Returns whether the TTL of the key may have ended between a write and the read.
+    fn may_have_expired(&self, write: OpId, read: &Operation) -> bool;
 }
 
 /// A put, delete or patch that may have taken effect.
@@ -153,16 +150,6 @@ impl<'a> Write<'a> {
 
     pub(crate) fn patch(&self) -> Option<&'a Patch> {
         if let Action::Patch(patch) = &self.operation.action { Some(patch) } else { None }
-    }
-
-    /// Returns whether the write may reset the counter `name`.
-    pub(crate) fn may_reset(&self, name: &str) -> bool {
-        self.patch().map_or(self.replaces != Replaces::Nothing, |patch| patch.remove.contains(name))
-    }
-
-    /// Returns whether the write adds to the counter `name`, or may reset it.
-    pub(crate) fn may_change(&self, name: &str) -> bool {
-        self.may_reset(name) || self.patch().is_some_and(|patch| patch.add.contains_key(name))
     }
 
     /// Returns whether the reply says that a blind write has replaced all that it overlaps.
@@ -363,8 +350,7 @@ impl<'a> KeyHistory<'a> {
 
     /// Returns whether some read proves that the write at `index` has not replaced `write`.
     fn has_survived(&self, write: &Write<'_>, index: usize) -> bool {
-        !self.rules.is_some_and(FieldRules::is_counter)
-            && write.ran_once
+        write.ran_once
             && self.writes[index].ran_once
             && write
                 .returned_by
@@ -405,10 +391,6 @@ impl<'a> KeyHistory<'a> {
         false
     }
 
-    fn may_have_expired_with_key(&self, written_at: Timestamp, read: &Read<'_>) -> bool {
-        self.rules.is_some_and(|rules| rules.may_have_expired(written_at, read.operation))
-    }
-
     /// Returns whether `read` explains the write at `index`.
     fn explains(&self, read: &Read<'_>, index: usize) -> bool {
         let (start, end) = (self.writes[index].operation.start, read.operation.end);
@@ -416,7 +398,7 @@ impl<'a> KeyHistory<'a> {
             let write = &self.writes[i];
             read.returned.contains(&i)
                 || write.may_be_invisible(end)
-                || self.may_have_expired_with_key(write.operation.start, read)
+                || self.rules.is_some_and(|rules| rules.may_have_expired(write.operation.id, read.operation))
         };
         // A chain of replacements leads back in time only through a write with several attempts.
         let may_run_again =
@@ -503,14 +485,6 @@ impl<'a> KeyHistory<'a> {
             } else {
                 continue;
             };
-            // An expiry is one more reset, which may win over the replacer.
-            if let Some(rules) = self.rules
-                && rules.is_counter()
-                && (rules.may_count_again(write, replacer, read.operation)
-                    || self.may_have_expired_with_key(replacer.operation.start, read))
-            {
-                continue;
-            }
             let message = format!("returns {value:?}, which {} had replaced", replacer.operation.id);
             return Some(Violation::new(
                 self.key,

@@ -298,6 +298,7 @@ impl SimNode {
             hedge_percent: DEFAULT_HEDGE_PERCENT,
             avoids_slow_nodes: true,
             tombstone_grace: env.config.tombstone_grace,
+            min_swept_floors: 1,
             saved_clock: self.store.lsm.flushed_positions().clock(),
         };
         Shard::new(env.clocks(self.index).instant, shard_config)

@@ -48,6 +48,32 @@ fn fields_and_counters_expire_together_and_are_collected() {
 }
 
 #[test]
+fn field_that_a_delete_has_missed_expires_but_a_later_one_does_not() {
+    let cluster = TestCluster::new(3, &[]);
+    let node = cluster.node(0);
+    patch_with_ttl(node, "cart", "1h", json!({"set": {"apples": "2"}}));
+    let cart = node.get("/kv/cart").ok();
+    patch(node, "cart", json!({"set": {"pears": "1"}, "add": {"n": 1}}));
+    cluster.node(1).request("DELETE", "/kv/cart", &[("X-Sloop-Context", cart["context"].as_str().unwrap())], b"").ok();
+    patch(node, "cart", json!({"set": {"plums": "3"}}));
+
+    let expiries = || {
+        let siblings = node.get("/kv/cart").ok()["siblings"].as_array().unwrap().clone();
+        let name = |sibling: &Value| sibling["field"].as_str().or(sibling["counter"].as_str()).unwrap().to_owned();
+        Value::from_iter(siblings.iter().map(|sibling| (name(sibling), sibling["expiresAtMillis"].clone())))
+    };
+    let end = &cart["fieldsExpireAtMillis"];
+    assert!(end.is_u64());
+    assert_eq!(expiries(), json!({"pears": end, "n": end, "plums": null}));
+
+    let dump = cluster.path("dump");
+    std::fs::write(&dump, node.run(&["dump"]).ok()).unwrap();
+    node.delete("/kv/cart").ok();
+    node.run(&["load", "--file", dump.to_str().unwrap()]).ok();
+    assert_eq!(expiries(), json!({"pears": end, "n": end, "plums": null}));
+}
+
+#[test]
 fn busy_counter_starts_again_after_each_reset() {
     const OLD_COUNT: i64 = 1 << 40;
     let cluster = TestCluster::new(3, &[]);

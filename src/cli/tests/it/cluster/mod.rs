@@ -13,6 +13,7 @@ mod change_feed;
 mod connections;
 mod cores;
 mod corruption;
+mod counters;
 mod dns;
 mod drain;
 mod expiry;

@@ -7,6 +7,7 @@ use sloop_harness::clients::{ClientGroup, GroupConfig};
 use sloop_replication::ids::ClusterVersion;
 
 use super::change_feed;
+use super::counters::Billing;
 use super::test_cluster::TestCluster;
 use crate::harness::{SLOOP, eventually};
 use crate::recorder::Recorder;
@@ -128,6 +129,7 @@ fn upgrade_and_downgrade_fail_no_request() {
     if old_version.is_too_old() {
         return check_older_release(loaded.verify(), &old, new);
     }
+    let mut billing = Billing::start(&loaded.cluster);
     for program in [new, &old, new] {
         loaded.rolling_restart(program);
         assert_eq!(loaded.version(0), old_version);
@@ -140,7 +142,11 @@ fn upgrade_and_downgrade_fail_no_request() {
     loaded.cluster.admin(0, &["finalize-upgrade", "--yes"]);
     eventually("all nodes use the new formats", || (0..3).all(|index| loaded.version(index) == ClusterVersion::LATEST));
     loaded.cluster.set_flags(&change_feed::FLAGS);
+    // The first bill takes the count that both releases have added to.
+    billing.bill_through(&[0, 1, 2]);
     loaded.rolling_restart(new);
+    billing.bill_through(&[0, 1, 2]);
+    billing.verify(&loaded.cluster);
     assert!(change_feed::catch_up(&loaded.cluster, 0).contains("=db0/session"));
     loaded.grow();
     assert_eq!(loaded.redis(3, "ZADD scores 2 ann 1 bob"), ":2");

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use sloop_replication::causality::{KeyTtl, Version, VersionSet};
+use sloop_replication::causality::{KeyTtl, Removals, Version, VersionSet};
 use sloop_replication::ids::Lsn;
 use sloop_replication::io::{Append, Mutation};
 use sloop_replication::peer::{GcStep, PeerRequest};
@@ -138,7 +138,11 @@ fn check_purge(model: &Model, node: NodeIndex, key: &Key, versions: &VersionSet)
 
 /// Returns when a field expires with its key: at the first later end of a lifetime that no other one extends.
 pub(super) fn expiry_with_key(versions: &VersionSet, version: &Version) -> Option<WallTime> {
-    let lifetimes = || versions.as_slice().iter().filter_map(Version::key_ttl);
+    let stored = || versions.as_slice().iter().filter_map(Version::key_ttl);
+    let removed = versions.as_slice().iter().filter_map(Version::removals).flat_map(Removals::ttls);
+    let removed = removed.filter(|ttl| version.logical_time < ttl.before).map(|ttl| ttl.lifetime);
+    let removed = removed.filter(|old| !stored().any(|new| new.since < old.until && old.since < new.until));
+    let lifetimes = || stored().chain(removed.clone());
     let is_extended = |end: &WallTime| lifetimes().any(|other| other.since < *end && *end < other.until);
     let ends = lifetimes().map(|lifetime| lifetime.until).filter(|end| *end != KeyTtl::NEVER && !is_extended(end));
     ends.filter(|end| version.field().is_some() && version.written_at < *end).min()

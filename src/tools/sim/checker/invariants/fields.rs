@@ -1,34 +1,40 @@
-//! The end of a field's life: a write leaves a tombstone for each counter that it replaces, and a patch removes what
-//! has expired.
+//! The end of a field's life: no node has a sum without the floors of the removes that it has seen, and a patch removes
+//! what has expired.
 //!
-//! A history shows the first only if an add is concurrent, and cannot tell whether a coordinator knew the time.
+//! A history shows the first only if a read meets that state, and cannot tell whether a coordinator knew the time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use sloop_replication::causality::{Version, VersionSet};
+use sloop_replication::causality::{CounterFloor, Removals, Version, VersionSet};
 use sloop_replication::ids::Lsn;
 use sloop_replication::io::{Append, Mutation};
-use sloop_wire::types::Key;
+use sloop_wire::types::{ActorId, Dot, Key};
 
-use super::collection::{expiry_with_key, has_passed};
+use super::collection::expiry_with_key;
 use super::{CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail_on_key};
 
-/// The appends of coordinators that are not durable yet, each with whether the node knew the time.
 #[derive(Default)]
-pub(super) struct Fields(BTreeMap<(NodeIndex, Key, Lsn), bool>);
+pub(super) struct Fields {
+    /// The appends of coordinators that are not durable yet, each with whether the node knew the time.
+    appends: BTreeMap<(NodeIndex, Key, Lsn), bool>,
+    /// For each sum, by key, actor and start, the versions that writes have removed: the counter of each one's dot, and
+    /// the last dot of that write.
+    removed: BTreeMap<(Key, ActorId, u64), Vec<(u64, Dot)>>,
+}
 
 impl Invariant for Fields {
     fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
         match *observation {
             Observation::Appended { node, append, view, is_new: true } => {
                 let knows_time = view.clock.offset_ms.is_some() && view.clock.uncertainty.ahead_ms == 0;
-                self.0.insert((node, append.key.clone(), append.lsn), knows_time);
+                self.appends.insert((node, append.key.clone(), append.lsn), knows_time);
             }
-            Observation::Restarted { node, .. } => self.0.retain(|(other, ..), _| *other != node),
+            Observation::Restarted { node, .. } => self.appends.retain(|(other, ..), _| *other != node),
             Observation::Durable { node, append: Append { lsn, key, mutation: Mutation::Merge { merged, .. } } } => {
-                let Some(knows_time) = self.0.remove(&(node, key.clone(), *lsn)) else { return Ok(()) };
+                self.check_floors(node, key, merged)?;
+                let Some(knows_time) = self.appends.remove(&(node, key.clone(), *lsn)) else { return Ok(()) };
                 let Some(before) = model.nodes[node].data.get(key) else { return Ok(()) };
-                check_counters(model, node, key, before, merged)?;
+                self.record_removed(key, before, merged);
                 if knows_time {
                     check_expired(node, key, before, merged)?;
                 }
@@ -39,19 +45,33 @@ impl Invariant for Fields {
     }
 }
 
-/// Checks that a counter disappears only as a tombstone that has outlived the grace period.
-fn check_counters(model: &Model, node: NodeIndex, key: &Key, before: &VersionSet, after: &VersionSet) -> CheckResult {
-    let is_old = |version: &Version| has_passed(model, node, version.written_at, model.config.tombstone_grace);
-    // The tombstones of a late write are as old as that write.
-    if created(before, after).next_back().is_some_and(is_old) {
-        return Ok(());
+impl Fields {
+    fn record_removed(&mut self, key: &Key, before: &VersionSet, after: &VersionSet) {
+        let Some(last) = created(before, after).next_back() else { return };
+        let is_same_sum =
+            |left: &CounterFloor, right: CounterFloor| (left.actor, left.start) == (right.actor, right.start);
+        for floor in before.as_slice().iter().filter_map(Version::floor) {
+            if !after.as_slice().iter().filter_map(Version::floor).any(|other| is_same_sum(&floor, other)) {
+                self.removed
+                    .entry((key.clone(), floor.actor, floor.start))
+                    .or_default()
+                    .push((floor.through, last.dot));
+            }
+        }
     }
-    let kept = BTreeSet::from_iter(after.as_slice().iter().filter_map(Version::field));
-    let is_dropped =
-        |version: &&Version| version.field().is_some_and(|field| field.is_counter && !kept.contains(field));
-    match before.as_slice().iter().filter(is_dropped).find(|version| version.value.is_some() || !is_old(version)) {
-        Some(version) => fail_on_key(key, format!("n{node} drops {version:?} without a tombstone")),
-        None => Ok(()),
+
+    fn check_floors(&self, node: NodeIndex, key: &Key, versions: &VersionSet) -> CheckResult {
+        let removals = Removals::stored_in(versions.as_slice());
+        for CounterFloor { actor, start, .. } in versions.as_slice().iter().filter_map(Version::floor) {
+            let floor = removals.floors().iter().find(|floor| (floor.actor, floor.start) == (actor, start));
+            for &(counter, by) in self.removed.get(&(key.clone(), actor, start)).into_iter().flatten() {
+                if versions.history().covers(by) && floor.is_none_or(|floor| floor.through < counter) {
+                    let removed = Dot { actor, counter };
+                    return fail_on_key(key, format!("n{node} counts {removed}, which {by} has removed: {versions:?}"));
+                }
+            }
+        }
+        Ok(())
     }
 }
 
@@ -72,7 +92,7 @@ fn check_expired(node: NodeIndex, key: &Key, before: &VersionSet, after: &Versio
     }
 }
 
-/// Returns the versions that a write has created. The last is its own, or the receipt of a patch.
+/// Returns the versions that a write has created. They all have its timestamp, unless they extend a sum.
 fn created<'a>(before: &'a VersionSet, after: &'a VersionSet) -> impl DoubleEndedIterator<Item = &'a Version> {
     after.as_slice().iter().filter(|version| !before.contains(version.dot))
 }

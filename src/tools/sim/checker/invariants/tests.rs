@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_replication::causality::{KeyTtl, Marker, Version, VersionExtras, VersionSet};
+use sloop_replication::causality::{KeyTtl, Marker, Removals, Sum, Version, VersionExtras, VersionSet};
 use sloop_replication::io::Mutation;
 use sloop_replication::merkle::LeafDelta;
 use sloop_replication::ring::ClusterClock;
@@ -118,22 +118,43 @@ fn may_write(before: &[&Version], after: &[&Version]) -> bool {
 }
 
 #[test]
-fn write_must_reset_counters_and_remove_expired_fields() {
+fn patch_must_remove_expired_fields() {
     let field = |counter, name: &str, value, marker: Option<Marker>| {
         let field = Some(Field { name: name.into(), is_counter: name == "n" });
         let extras = VersionExtras { field, marker: marker.map(Box::new), ..VersionExtras::default() };
         Version { extras: extras.boxed(), ..version(dot(1, counter), value) }
     };
     let receipt = |time| Version { written_at: WallTime(time), ..version(dot(1, 9), None) };
-    let counter = field(1, "n", Some(""), None);
-    let removed = field(2, "n", None, counter.value.clone().map(Marker::RemovedCounter));
-    assert!(may_write(&[&counter], &[&removed, &receipt(0)]));
-    assert!(!may_write(&[&counter], &[&receipt(0)]));
-    assert!(!may_write(&[&removed], &[&receipt(0)]));
-
     let lifetime = field(3, "", None, Some(Marker::KeyTtl(KeyTtl { since: WallTime(0), until: WallTime(50) })));
     let (old, new) = (field(4, "a", Some("v"), None), field(5, "b", Some("v"), None));
     assert_eq!([49, 50].map(|time| may_write(&[&lifetime, &old], &[&old, &new, &receipt(time)])), [true, false]);
+}
+
+#[test]
+fn sum_must_not_outlive_its_floor() {
+    let marked = |dot, value, marker| {
+        let field = Some(Field { name: "n".into(), is_counter: true });
+        let extras = VersionExtras { field, marker: Some(Box::new(marker)), ..VersionExtras::default() };
+        Version { extras: extras.boxed(), ..version(dot, value) }
+    };
+    let sum =
+        |counter| marked(dot(1, counter), Some(""), Marker::Sum(Sum { start: 1, started_at: WallTime(0), total: 3 }));
+    let removals = marked(dot(2, 1), None, Marker::Removals(Removals::new(Vec::from_iter(sum(1).floor()), vec![])));
+    let (mut fixture, mut fields) = (Fixture::new(3), fields::Fields::default());
+    fixture.store(0, &version_set(&[(1, 1)], &[&sum(1)]));
+    let removed = version_set(&[(1, 1), (2, 1)], &[&removals]);
+    let append = &append_merge(&removed, &removed);
+    let appended = Observation::Appended { node: 0, append, view: fixture.view(), is_new: true };
+    for observation in [appended, Observation::Durable { node: 0, append }] {
+        fields.observe(&fixture.model, Instant(0), &observation).unwrap();
+    }
+    let mut may_store = |versions: &[&Version]| {
+        let versions = version_set(&[(1, 2), (2, 1)], versions);
+        let append = &append_merge(&versions, &versions);
+        fields.observe(&fixture.model, Instant(0), &Observation::Durable { node: 1, append }).is_ok()
+    };
+    assert!(may_store(&[&sum(2), &removals]));
+    assert!(!may_store(&[&sum(2)]));
 }
 
 #[test]

@@ -1,0 +1,162 @@
+//! Counts stay exact while they are billed, and a key forgets the counters that it no longer has.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::thread::{self, JoinHandle};
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use sloop_wire::limits::MAX_FIELDS;
+
+use super::test_cluster::TestCluster;
+use crate::harness::{Reply, TestNode, eventually, try_exchange};
+
+/// Returns `None` if the node is down, or has closed the connection.
+fn send(to: SocketAddr, method: &str, path: &str, body: &Value) -> Option<Reply> {
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    let head =
+        format!("Host: {to}\r\nConnection: close\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
+    try_exchange(to, format!("{method} /kv/{path} HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes())
+}
+
+fn patch(node: &TestNode, body: &Value) -> Reply {
+    send(node.http, "PATCH", "k?w=3", body).unwrap()
+}
+
+#[derive(Default)]
+struct Totals {
+    acknowledged: AtomicI64,
+    unknown: AtomicI64,
+    is_stopped: AtomicBool,
+}
+
+/// Adds to a counter through each node, and bills it.
+pub(super) struct Billing {
+    nodes: Vec<SocketAddr>,
+    totals: Arc<Totals>,
+    adders: Vec<JoinHandle<()>>,
+    billed: i64,
+}
+
+impl Billing {
+    pub(super) fn start(cluster: &TestCluster) -> Billing {
+        let (nodes, totals) = (Vec::from_iter(cluster.nodes().map(|node| node.http)), Arc::new(Totals::default()));
+        let start_adder = |&node: &SocketAddr| {
+            let totals = Arc::clone(&totals);
+            thread::spawn(move || {
+                while !totals.is_stopped.load(Ordering::Relaxed) {
+                    // An add that finds no listener has certainly not run.
+                    if std::net::TcpStream::connect(node).is_err() {
+                        crate::harness::sleep(std::time::Duration::from_millis(10));
+                        continue;
+                    }
+                    match send(node, "PATCH", "usage", &json!({"add": {"calls": 1}})) {
+                        Some(reply) if reply.status == 200 => totals.acknowledged.fetch_add(1, Ordering::Relaxed),
+                        Some(reply) if reply.json()["mayHaveWritten"] == false => continue,
+                        _ => totals.unknown.fetch_add(1, Ordering::Relaxed),
+                    };
+                }
+            })
+        };
+        let adders = nodes.iter().map(start_adder).collect();
+        Billing { nodes, totals, adders, billed: 0 }
+    }
+
+    /// Bills the count through a node, and returns it. The delete is repeated until it is acknowledged.
+    fn bill(&mut self, index: usize) -> i64 {
+        let node = self.nodes[index];
+        let Some(usage) = send(node, "GET", "usage", &Value::Null).filter(|reply| reply.status == 200) else {
+            return 0;
+        };
+        let (usage, path) = (usage.json(), "usage?consistency=strict");
+        eventually("the delete is acknowledged", || {
+            send(node, "DELETE", path, &json!({"context": usage["context"]})).is_some_and(|reply| reply.status == 200)
+        });
+        let count = usage["counters"]["calls"].as_i64().unwrap();
+        self.billed += count;
+        count
+    }
+
+    /// Bills 20 counts, through these nodes in turn.
+    pub(super) fn bill_through(&mut self, nodes: &[usize]) {
+        for &index in nodes.iter().cycle().take(20) {
+            eventually("there are adds to bill", || self.bill(index) > 0);
+        }
+    }
+
+    pub(super) fn verify(mut self, cluster: &TestCluster) {
+        self.totals.is_stopped.store(true, Ordering::Relaxed);
+        for adder in self.adders.drain(..) {
+            adder.join().unwrap();
+        }
+        cluster.wait_for_hint_delivery();
+        cluster.wait_for_convergence(0);
+        self.bill(0);
+        let [acknowledged, unknown] =
+            [&self.totals.acknowledged, &self.totals.unknown].map(|it| it.load(Ordering::Relaxed));
+        let billed = self.billed;
+        assert!((acknowledged..=acknowledged + unknown).contains(&billed), "{billed} for {acknowledged} and {unknown}");
+        assert_eq!(cluster.node(1).get("/kv/usage").status, 404);
+    }
+}
+
+impl Drop for Billing {
+    fn drop(&mut self) {
+        self.totals.is_stopped.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn bills_add_up_to_the_adds_through_a_kill_a_pause_and_a_partition() {
+    let mut cluster = TestCluster::with_proxies(3, &[]);
+    let mut billing = Billing::start(&cluster);
+    billing.bill_through(&[0, 1, 2]);
+
+    cluster.kill(0);
+    billing.bill_through(&[1, 2]);
+    cluster.start(0);
+    cluster.wait_for_liveness();
+
+    cluster.node(1).signal(Signal::STOP);
+    billing.bill_through(&[0, 2]);
+    cluster.node(1).signal(Signal::CONT);
+
+    cluster.cut(2, 0);
+    cluster.cut(2, 1);
+    billing.bill_through(&[0, 1]);
+    cluster.heal(2, 0);
+    cluster.heal(2, 1);
+    cluster.wait_for_liveness();
+    billing.bill_through(&[0, 1, 2]);
+    billing.verify(&cluster);
+}
+
+#[test]
+fn add_that_would_overflow_is_rejected() {
+    let cluster = TestCluster::new(3, &[]);
+    patch(cluster.node(0), &json!({"add": {"n": i64::MAX}})).ok();
+    let reply = patch(cluster.node(1), &json!({"set": {"a": "1"}, "add": {"n": 1}}));
+    assert_eq!(reply.status, 409, "{}", reply.error());
+    let entry = cluster.node(2).get("/kv/k").ok();
+    assert!(entry["counters"] == json!({"n": i64::MAX}) && entry["fields"]["a"].is_null(), "{entry}");
+}
+
+#[test]
+fn key_forgets_the_removed_counters_of_a_node_that_no_longer_writes_to_it() {
+    let mut cluster = TestCluster::new(3, &[]);
+    let names = Vec::from_iter((0..MAX_FIELDS).map(|i| i.to_string()));
+    patch(cluster.node(0), &json!({"add": Value::from_iter(names.iter().map(|name| (name, 1)))})).ok();
+    cluster.kill(0);
+    cluster.start(0);
+    cluster.wait_for_liveness();
+    patch(cluster.node(1), &json!({"remove": names})).ok();
+    let context_bytes = |node: &TestNode| node.get("/kv/k").ok()["context"].as_str().unwrap().len();
+    let mut adds = 0;
+    eventually("the context is small again", || {
+        patch(cluster.node(adds % 3), &json!({"add": {"n": 1}})).ok();
+        adds += 1;
+        context_bytes(cluster.node(2)) < 1_000
+    });
+    assert_eq!(cluster.node(0).get("/kv/k").ok()["counters"], json!({"n": adds}));
+}

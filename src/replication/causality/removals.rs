@@ -1,0 +1,241 @@
+//! What a key remembers of its removes, for the sake of the writes that were concurrent with them.
+//!
+//! A write that replaces a [`Sum`](super::Sum) leaves its floor, and a put or delete that replaces the key's TTL leaves
+//! that. Both are in one version, which every write that changes them replaces with a merged copy. A context has the
+//! [`Removals`] that a write with it must leave, because its coordinator may have other versions than were read.
+
+use std::borrow::Cow;
+
+use sloop_wire::message::{ContextError, Field, ServerError};
+use sloop_wire::types::{ActorId, Dot, WallTime};
+use smallvec::SmallVec;
+
+use super::digest::Digest;
+use super::key_ttl::{self, RemovedTtl};
+use super::sums::SumId;
+use super::{Context, CounterFloor, CreatedVersion, DotRange, Marker, Supersedes, Version, VersionSet, Write};
+use crate::ids::ClusterVersion;
+
+/// The floors of removed sums, and the TTLs of deleted fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Removals {
+    /// Sorted, with only the highest floor of each sum.
+    pub(super) floors: Vec<CounterFloor>,
+    /// Sorted, without duplicates.
+    pub(super) ttls: Vec<RemovedTtl>,
+}
+
+static NO_REMOVALS: Removals = Removals { floors: Vec::new(), ttls: Vec::new() };
+
+/// What a coordinator knows, apart from the key's versions.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteEnvironment<'a> {
+    /// What has expired by this time is removed.
+    pub expired_by: WallTime,
+    /// The TTLs that had ended by this time are forgotten, and so are the counters that were removed by then under
+    /// cluster version 4.
+    pub gc_before: WallTime,
+    /// Selects the formats.
+    pub version: ClusterVersion,
+    /// The sums that a sweep (`gc/floors.rs`) has proven to be closed, sorted.
+    pub closed_sums: &'a [(ActorId, u64)],
+}
+
+/// The result of a put or delete of a key with fields.
+#[derive(Clone, Debug)]
+pub struct Replaced {
+    /// The versions of the key.
+    pub created: CreatedVersion,
+    /// The dot of the write's own version.
+    pub dot: Dot,
+    /// The last dot that the write has used.
+    pub last: Dot,
+    /// The writer's context after the write.
+    pub context: Context,
+}
+
+impl WriteEnvironment<'_> {
+    /// Creates an environment with an exact clock, in which nothing is forgotten for its age.
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn for_test(now: WallTime) -> WriteEnvironment<'static> {
+        WriteEnvironment { expired_by: now, gc_before: WallTime(0), version: ClusterVersion::LATEST, closed_sums: &[] }
+    }
+}
+
+impl Removals {
+    /// Merges floors and TTLs, which may be in any order.
+    pub fn new(mut floors: Vec<CounterFloor>, mut ttls: Vec<RemovedTtl>) -> Removals {
+        floors.sort_unstable();
+        floors.dedup_by(|higher, kept| {
+            let is_same_sum = higher.id() == kept.id();
+            if is_same_sum {
+                *kept = *higher;
+            }
+            is_same_sum
+        });
+        ttls.sort_unstable();
+        ttls.dedup();
+        Removals { floors, ttls }
+    }
+
+    /// Returns the removals that these versions have stored.
+    #[inline]
+    pub fn stored_in(versions: &[Version]) -> Cow<'_, Removals> {
+        let mut stored = versions.iter().filter_map(Version::removals);
+        let first = Cow::Borrowed(stored.next().unwrap_or(&NO_REMOVALS));
+        stored.fold(first, |all, next| Cow::Owned(all.with(next.floors.iter().copied(), &next.ttls)))
+    }
+
+    /// Returns the removals that are left when all of `versions` are replaced.
+    pub(super) fn replacing(versions: &VersionSet) -> Removals {
+        let all = versions.as_slice();
+        Removals::stored_in(all)
+            .with(all.iter().filter_map(Version::floor), &key_ttl::removed(all, versions.logical_time()))
+    }
+
+    /// Returns a merged copy.
+    pub(super) fn with(&self, floors: impl IntoIterator<Item = CounterFloor>, ttls: &[RemovedTtl]) -> Removals {
+        Removals::new(self.floors.iter().copied().chain(floors).collect(), [&self.ttls, ttls].concat())
+    }
+
+    /// Returns the highest floor of each sum, sorted.
+    pub fn floors(&self) -> &[CounterFloor] {
+        &self.floors
+    }
+
+    /// Returns the TTLs that puts and deletes have replaced.
+    pub fn ttls(&self) -> &[RemovedTtl] {
+        &self.ttls
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.floors.is_empty() && self.ttls.is_empty()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        size_of_val(&*self.floors) + size_of_val(&*self.ttls)
+    }
+
+    #[inline]
+    pub(super) fn floor_of(&self, sum: SumId) -> Option<&CounterFloor> {
+        Some(&self.floors[self.floors.binary_search_by_key(&sum, CounterFloor::id).ok()?])
+    }
+
+    /// Forgets what no concurrent write can need any more, given the key's `versions` after a write by `actor`.
+    pub(super) fn tidy(&mut self, versions: &[Version], actor: ActorId, environment: &WriteEnvironment) {
+        if !self.floors.is_empty() {
+            let open = sum_ids(versions);
+            self.floors.retain(|floor| {
+                let is_closed = floor.actor == actor || environment.closed_sums.binary_search(&floor.id()).is_ok();
+                !is_closed || open.binary_search(&floor.id()).is_ok()
+            });
+        }
+        key_ttl::retain_needed(&mut self.ttls, versions, environment);
+    }
+
+    /// Makes `versions` store exactly these removals. Returns a [draft](Version::draft) if that needs a new version.
+    pub(super) fn replace_in(self, versions: &mut SmallVec<[Version; 1]>, written_at: WallTime) -> Option<Version> {
+        let stored = versions.iter().filter_map(Version::removals);
+        if stored.eq(Some(&self).filter(|removals| !removals.is_empty())) {
+            return None;
+        }
+        versions.retain(|version| version.removals().is_none());
+        if self.is_empty() {
+            return None;
+        }
+        // Whoever sees the version then writes in a generation to which its TTLs do not apply.
+        let logical_time = self.ttls.iter().map(|ttl| ttl.before).max().unwrap_or(0);
+        let field = Field { name: "".into(), is_counter: true };
+        Some(Version { logical_time, ..Version::draft(field, None, Some(Marker::Removals(self)), written_at) })
+    }
+}
+
+/// Returns the ids of the sums among `versions`, sorted.
+fn sum_ids(versions: &[Version]) -> SmallVec<[SumId; 8]> {
+    let mut ids = SmallVec::from_iter(versions.iter().filter_map(|version| Some(version.floor()?.id())));
+    ids.sort_unstable();
+    ids
+}
+
+impl Version {
+    /// Returns the removals, if this is the version that stores them.
+    #[inline]
+    pub fn removals(&self) -> Option<&Removals> {
+        if let Marker::Removals(removals) = self.marker()? { Some(removals) } else { None }
+    }
+}
+
+impl VersionSet {
+    /// Returns whether a put or delete has to be created with [`VersionSet::replace`].
+    #[inline]
+    pub fn leaves_removals(&self, supersedes: &Supersedes) -> bool {
+        self.versions.iter().any(|version| version.field().is_some())
+            || matches!(supersedes, Supersedes::Seen(context) if context.removals.as_ref().is_none_or(|seen| !seen.is_empty()))
+    }
+
+    /// Works like [`VersionSet::create`], but also leaves the [`Removals`] of what the write replaces. The versions get
+    /// consecutive dots from `first`.
+    ///
+    /// # Errors
+    /// As [`VersionSet::create`], and [`ContextError::TooManyCounters`].
+    pub fn replace(&self, first: Dot, write: Write, environment: &WriteEnvironment) -> Result<Replaced, ServerError> {
+        let written_at = write.written_at;
+        let (mut seen, ttls) = match &write.supersedes {
+            Supersedes::All => (Removals::replacing(self), None),
+            Supersedes::Nothing | Supersedes::NothingInRestore => (Removals::default(), None),
+            Supersedes::Seen(context) => {
+                // A coordinator that has seen as much as the writer also knows whether its TTL has been replaced since.
+                let is_covered = |version: &&Version| context.history.covers(version.dot);
+                let ttls = (self.history.covers_all(&context.history))
+                    .then(|| key_ttl::removed(self.versions.iter().filter(is_covered), context.logical_time));
+                (context.removals.clone().ok_or(ContextError::TooManyCounters)?, ttls)
+            }
+        };
+        let ttls = if environment.version >= ClusterVersion::FIFTH {
+            ttls.unwrap_or_else(|| seen.ttls.clone())
+        } else {
+            seen.ttls.clear();
+            Vec::new()
+        };
+        let (dot, mut created) = self.create_and_reset(first, write, environment)?;
+        let delta = created.delta();
+        let mut removals = Removals::stored_in(&self.versions).with(seen.floors.iter().copied(), &ttls);
+        let context = Context { removals: Some(seen), ..delta.context_without_removals() };
+        if removals.is_empty() {
+            return Ok(Replaced { created, dot, last: dot, context });
+        }
+        // A replica may only lose a sum together with its floor, and a floor together with all versions of its sum.
+        created.delta = None;
+        let VersionSet { history, versions, .. } = &mut created.versions;
+        removals.tidy(versions, dot.actor, environment);
+        let mut last = dot;
+        if let Some(draft) = removals.replace_in(versions, written_at) {
+            last.counter += 1;
+            history.insert(DotRange::single(last));
+            let logical_time = draft.logical_time.max(context.logical_time);
+            let index = versions.partition_point(|version| version.dot < last);
+            versions.insert(index, Version { dot: last, logical_time, ..draft });
+        }
+        Ok(Replaced { created, dot, last, context })
+    }
+
+    /// Returns the sums that have a floor but no version, sorted. Their actors may still extend them.
+    pub(crate) fn removed_sums(&self) -> Vec<SumId> {
+        let open = sum_ids(&self.versions);
+        let removals = Removals::stored_in(&self.versions);
+        removals.floors.iter().map(CounterFloor::id).filter(|id| open.binary_search(id).is_err()).collect()
+    }
+
+    /// Hashes which dots of an actor the set has seen, and which of its sums remain.
+    pub(crate) fn actor_digest(&self, actor: ActorId) -> u64 {
+        let mut digest = Digest::new();
+        for range in self.history.ranges().iter().filter(|range| range.actor == actor) {
+            digest = digest.add([range.after, range.through]);
+        }
+        for floor in self.versions.iter().filter_map(Version::floor).filter(|floor| floor.actor == actor) {
+            digest = digest.add([floor.through]);
+        }
+        digest.finish()
+    }
+}

@@ -1,0 +1,87 @@
+//! Turns the versions of a key into what a get returns.
+
+use sloop_wire::message::Sibling;
+use sloop_wire::types::{Value, WallTime};
+
+use super::counter::Counter;
+use super::key_ttl::Expiries;
+use super::sums::Count;
+use super::{Removals, Version, VersionSet, resets};
+
+impl VersionSet {
+    /// Returns what a get sees at `now`: the [visible](VersionSet::visible) values, and then the count of each counter.
+    pub fn siblings(&self, now: WallTime) -> Vec<Sibling> {
+        let expiries = Expiries::of(&self.versions);
+        let mut siblings = Vec::with_capacity(self.versions.len());
+        let mut counters = Vec::new();
+        for (i, version) in self.versions.iter().enumerate() {
+            if version.is_counter() {
+                counters.push(version);
+            } else if let Some(value) = self.visible_value(i, now, &expiries) {
+                siblings.push(sibling(version, value.clone(), expiries.of_version(version)));
+            }
+        }
+        if counters.is_empty() {
+            return siblings;
+        }
+        let removals = Removals::stored_in(&self.versions);
+        counters.sort_by_key(|version| (version.field(), version.sum().is_some(), version.written_at));
+        for versions in counters.chunk_by(resets::is_same_field) {
+            let (older, sums) = versions.split_at(versions.partition_point(|version| version.sum().is_none()));
+            let (older_count, mut latest) = older_count(older, expiries.passed_by(now));
+            // The counter exists until the last of its parts expires.
+            let mut expires_at = latest.map_or(Some(now), |version| expiries.of_version(version));
+            let mut count = Count::default();
+            for &version in sums.iter().filter(|version| !version.is_tombstone()) {
+                let end = expiries.of_version(version);
+                if end.is_none_or(|end| now < end) {
+                    count.add(version, &removals);
+                    expires_at = expires_at.zip(end).map(|(left, right)| left.max(right));
+                    latest = Some(version);
+                }
+            }
+            siblings.extend(latest.map(|latest| sibling(latest, count.to_decimal(older_count), expires_at)));
+        }
+        siblings
+    }
+}
+
+impl Version {
+    /// Returns whether the version is a part of a counter that clients can name.
+    #[inline]
+    pub(super) fn is_counter(&self) -> bool {
+        self.field().is_some_and(|field| field.is_counter && !field.name.is_empty())
+    }
+
+    /// Returns the value as clients get it. For a counter, that is what this version adds to the count, in decimal.
+    pub fn client_value(&self, removals: &Removals) -> Option<Value> {
+        let value = self.value.as_ref()?;
+        if !self.is_counter() {
+            return Some(value.clone());
+        }
+        let mut count = Count::default();
+        count.add(self, removals);
+        Some(count.to_decimal(Counter::of(self.entries()).count()))
+    }
+}
+
+fn sibling(version: &Version, value: Value, expires_at: Option<WallTime>) -> Sibling {
+    Sibling { dot: version.dot, field: version.field().cloned(), value, written_at: version.written_at, expires_at }
+}
+
+/// Returns the count of a counter's versions from before cluster version 5, and the latest of them if a get shows it.
+fn older_count<'a>(versions: &'a [&'a Version], expired_at: WallTime) -> (i64, Option<&'a Version>) {
+    let (expired, live) = resets::split_at_expiry(versions, expired_at);
+    if !resets::is_visible(live) {
+        return (0, None);
+    }
+    // The expiry is a reset, which the next patch will store.
+    let mut counter = resets::merge(expired);
+    if resets::is_visible(expired) {
+        counter.set_count(expired_at, 0);
+    }
+    for entries in live.iter().filter_map(|version| version.entries()) {
+        counter.merge(entries);
+    }
+    (counter.count(), live.last().copied())
+}

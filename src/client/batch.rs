@@ -2,7 +2,8 @@
 //!
 //! The client groups the keys by replica and core, and splits each group into frames that a node accepts. If a key
 //! fails only because it was part of a batch (the node is overloaded, the batch arrived too late or the response is too
-//! large), or a write misses its quorum, the client retries it on its own. Linearizable keys are always sent on their own, several at a time.
+//! large), or a write misses its quorum, the client retries it on its own. Linearizable keys are always sent on their
+//! own, several at a time.
 
 use std::collections::BTreeMap;
 use std::iter::zip;

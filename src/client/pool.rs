@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sloop_wire::backoff::Backoff;
 use sloop_wire::message::{ClientRequest, ClientResponse, RingMap, ServerError};
-use sloop_wire::timeouts::CLIENT_PROBE_TIMEOUT;
+use sloop_wire::timeouts::{CLIENT_PROBE_TIMEOUT, PING_INTERVAL, STRAGGLER_TIMEOUT};
 use sloop_wire::types::NodeId;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -17,8 +17,7 @@ use super::config::ClientConfig;
 use super::connection::{Connection, MAX_QUEUED_REQUESTS, QueuedRequest, SharedConnectionState, connect, connect_to};
 use super::error::{Error, Result};
 use super::ring::{Target, Topology, is_unroutable};
-use super::routing::{ConnectionHandle, PoolCommand, RoutingTable};
-use super::search::{DIAL_WAIT, REDIAL_WAIT, Search};
+use super::routing::{ConnectionHandle, PoolCommand, RoutingTable, Search};
 
 /// Maximum number of connections per client, enough for every core of a medium-sized cluster. Beyond it, requests for
 /// other cores share the open connections.
@@ -32,6 +31,12 @@ const RECONNECT_BACKOFF: Backoff = Backoff { min: Duration::from_millis(100), ma
 
 /// How long the client waits before requesting a core again, after the node assigned it another one or had no room.
 const CORE_BACKOFF: Duration = Duration::from_secs(30);
+
+/// How long searches wait for a new connection.
+const DIAL_WAIT: Duration = STRAGGLER_TIMEOUT;
+
+/// The same for a node that has failed before, so that one that stays down does not hold up many writes.
+const REDIAL_WAIT: Duration = PING_INTERVAL;
 
 /// The result of one of the pool's background tasks.
 enum TaskResult {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use sloop_hedging::distance::with_jitter;
 use sloop_wire::message::{ClientRequest, Request};
+use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Key, NodeId};
 use smallvec::SmallVec;
@@ -17,7 +18,6 @@ use tokio::time::Instant;
 use super::connection::{QueuedRequest, SharedConnectionState, needs_proposer};
 use super::error::Result;
 use super::ring::{Target, Topology};
-use super::search::Search;
 
 /// Number of attempts per connection. A node accepts a few more requests, which leaves room for hedges and pings.
 const SLOTS: usize = 1_000;
@@ -59,6 +59,15 @@ pub(super) enum PoolCommand {
     Search(Search),
     /// Make this node the default target.
     Prefer(NodeId),
+}
+
+/// A request that is looking for its next coordinator.
+#[derive(Debug)]
+pub(super) struct Search {
+    pub key: Key,
+    pub tried: Vec<NodeId>,
+    /// Dropped when the pool has connected to a replica, or has nothing left to wait for.
+    pub done: oneshot::Sender<()>,
 }
 
 impl RoutingTable {
@@ -215,6 +224,47 @@ impl RoutingTable {
     }
 }
 
+/// The choice of a coordinator after one has missed its quorum.
+impl RoutingTable {
+    /// Returns whether a request may look for a majority. A local quorum does not, since it must stay in its region.
+    pub(super) fn may_seek_majority(&self, request: &ClientRequest) -> bool {
+        let mut requests = request.requests().iter();
+        match &self.topology {
+            Some(topology) => topology.replication_factor > 1 && !requests.any(|request| topology.is_local(request)),
+            None => requests.all(|request| request.options().quorum != LOCAL_QUORUM),
+        }
+    }
+
+    /// Returns the replicas of a key outside `tried`, including those that seem down.
+    pub(super) fn untried_replicas(&self, key: &Key, tried: &[NodeId]) -> Vec<Target> {
+        let Some(topology) = &self.topology else { return Vec::new() };
+        topology.replicas(topology.ring.partition(key)).filter(|replica| !tried.contains(&replica.node)).collect()
+    }
+
+    /// Returns the best connected replica of a key outside `tried`.
+    pub(super) fn untried_replica(&self, key: &Key, tried: &[NodeId]) -> Option<NodeId> {
+        let replicas = self.untried_replicas(key, tried).into_iter().map(|replica| replica.node);
+        self.best_connected(replicas)
+    }
+
+    /// Returns a node that may reach the replicas which the client does not. At most N nodes are tried in all.
+    pub(super) fn untried_forwarder(&self, key: &Key, tried: &[NodeId]) -> Option<NodeId> {
+        if let Some(topology) = &self.topology
+            && (tried.len() >= topology.replication_factor || self.untried_replicas(key, tried).is_empty())
+        {
+            return None;
+        }
+        self.best_connected(self.connections.keys().map(|target| target.node).filter(|node| !tried.contains(node)))
+    }
+
+    fn best_connected(&self, nodes: impl Iterator<Item = NodeId>) -> Option<NodeId> {
+        let usable =
+            nodes.filter_map(|node| Some((node, self.connections_to(node).find(|handle| handle.is_usable())?)));
+        let is_down = |node| self.topology.as_ref().is_some_and(|topology| !topology.is_up(node));
+        usable.min_by_key(|(node, handle)| (is_down(*node), handle.rtt())).map(|(node, _)| node)
+    }
+}
+
 impl ConnectionHandle {
     pub(super) fn new(requests: mpsc::Sender<QueuedRequest>, remote: Arc<SharedConnectionState>) -> ConnectionHandle {
         ConnectionHandle { requests, remote, slots: Arc::new(Semaphore::new(SLOTS)) }
@@ -228,7 +278,7 @@ impl ConnectionHandle {
         Duration::from_millis(self.remote.rtt_ms.load(Ordering::Relaxed).into())
     }
 
-    pub(super) fn is_usable(&self) -> bool {
+    fn is_usable(&self) -> bool {
         !self.requests.is_closed() && !self.is_suspect()
     }
 }
@@ -236,7 +286,6 @@ impl ConnectionHandle {
 #[cfg(test)]
 mod tests {
     use sloop_wire::message::{Get, RingMap, RingNode, RingRegions};
-    use sloop_wire::quorum::LOCAL_QUORUM;
     use sloop_wire::ring::{LayoutId, ShardMap};
 
     use super::*;

@@ -448,8 +448,7 @@ pub struct WriteResult {
     /// Whether an earlier attempt with the same operation id performed the write. Never set on a first attempt.
     pub deduplicated: bool,
     /// Whether the write was sent more than once, so that another attempt may create a second version. `superseded` may
-    /// then omit versions, the value can return as a sibling, and an add can count twice
-    /// (docs/concepts/guarantees.md).
+    /// then omit versions, and the value can return as a sibling (docs/concepts/guarantees.md).
     pub incomplete: bool,
     /// The quorum that the write achieved.
     pub quorum: QuorumReport,

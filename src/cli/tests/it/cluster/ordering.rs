@@ -163,8 +163,8 @@ fn field_that_is_set_at_a_cut_off_replica_can_be_removed() {
     }
 }
 
-/// Adds to counters while `fault` runs, with clients that route and with clients whose node forwards. Checks the counts,
-/// and returns the errors.
+/// Adds to counters while `fault` runs, with clients that route and with clients whose node forwards. Checks the
+/// counts, and returns the errors.
 pub(super) fn add_during(cluster: &mut TestCluster, fault: impl FnOnce(&mut TestCluster)) -> Vec<sloop_client::Error> {
     let seeds = &seeds(cluster);
     let is_over = &AtomicBool::new(false);

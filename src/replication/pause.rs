@@ -14,9 +14,12 @@ pub(crate) const MAX_TIMER_DELAY: Duration = Duration::from_millis(60);
 /// A worker has paused if it has not run for longer than this, which is two ticks of an idle one.
 pub const MIN_PAUSE: Duration = Duration::from_millis(200);
 
-/// A pause that lasts this long is a stall, through which clients may not have waited. So is a write that takes this
-/// long. A failover takes a third of a second.
-pub const MIN_STALL: Duration = Duration::from_secs(1);
+/// A worker that has not run for longer than this has stalled, and its clients may not have waited. Even an idle one
+/// runs twice as often.
+pub const MIN_STALL: Duration = Duration::from_millis(100);
+
+/// A write or a thread that takes this long is stuck. A failover takes a third of a second.
+pub const STUCK_AFTER: Duration = Duration::from_secs(1);
 
 /// Smaller changes of the wall clock against the monotonic clock are ignored, in milliseconds.
 pub(crate) const MIN_CLOCK_STEP_MS: u64 = 100;
@@ -30,7 +33,7 @@ pub struct Pauses {
     last_ran: Option<Now>,
     /// When the last pause ended.
     pub paused_until: Option<Instant>,
-    /// When the last pause of at least [`MIN_STALL`] ended.
+    /// When the last pause of more than [`MIN_STALL`] ended.
     pub stalled_until: Option<Instant>,
     /// The total time for which the monotonic clock may have stood still.
     pub suspended_for: Duration,
@@ -49,7 +52,7 @@ impl Pauses {
         if gap > MIN_PAUSE {
             self.paused_until = Some(now.instant);
         }
-        if gap >= MIN_STALL {
+        if gap > MIN_STALL {
             self.stalled_until = Some(now.instant);
         }
         gap > MIN_PAUSE
@@ -81,11 +84,11 @@ mod tests {
     }
 
     #[test]
-    fn short_pause_does_not_hide_a_stall() {
+    fn stall_is_shorter_than_a_pause() {
         let mut pauses = Pauses::default();
-        let ends_pause = [5_000, 5_200, 6_200, 6_200, 6_500].map(|ms| pauses.observe(at(ms, ms)));
-        assert_eq!(ends_pause, [false, false, true, false, true]);
-        assert_eq!((pauses.stalled_until, pauses.paused_until), (Some(Instant(6_200_000)), Some(Instant(6_500_000))));
+        let ends_pause = [5_000, 6_000, 6_000, 6_101, 6_201].map(|ms| pauses.observe(at(ms, ms)));
+        assert_eq!(ends_pause, [false, true, false, false, false]);
+        assert_eq!((pauses.stalled_until, pauses.paused_until), (Some(Instant(6_101_000)), Some(Instant(6_000_000))));
         assert_eq!(pauses.suspended_for, Duration::ZERO);
     }
 

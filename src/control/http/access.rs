@@ -17,11 +17,13 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use sloop_replication::pause::MIN_STALL;
+use sloop_replication::pause::STUCK_AFTER;
 use sloop_runtime::net::auth::{Access, NODE, Permission};
+use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_runtime::worker::mailbox::HttpClient;
 use sloop_wire::message::{Outcome, Refusal, Request as KeyRequest, ServerError};
 use sloop_wire::types::Key;
+use tokio::time::Instant;
 
 use super::budget::{Budget, PermitBody, Resource};
 use super::client_socket::ClientSocket;
@@ -179,22 +181,40 @@ impl AppState {
     /// client has given up, and that of a linearizable key is withdrawn if the client does so later.
     pub(super) async fn request(&self, requester: &Requester, mut request: KeyRequest) -> Outcome {
         requester.access.check(&request)?;
-        if request.is_write() {
-            requester.socket.check(&request)?;
-            request.add_age(requester.socket.lock().client_status.waited());
-        }
         let workers = self.node.workers.for_client(requester.client());
-        let is_withdrawable = request.is_write() && request.key().is_some_and(Key::is_linearizable);
-        let delay = if request.may_wait() { Duration::ZERO } else { MIN_STALL };
+        if !request.is_write() {
+            return workers.request(request).await;
+        }
+        requester.socket.check(&request)?;
+        request.add_age(requester.socket.lock().client_status.waited());
+        let is_withdrawable = request.key().is_some_and(Key::is_linearizable);
+        let delay = if request.may_wait() { Duration::ZERO } else { STUCK_AFTER };
         tokio::select! {
             biased;
-            outcome = workers.request(request) => outcome,
+            outcome = write(&workers, &requester.socket, request) => outcome,
             // The write may have just been applied, so its outcome is unknown.
             () = requester.socket.hung_up_after(delay), if is_withdrawable => {
                 Err(ServerError::QuorumNotMet { needed: 1, got: 0 })
             }
         }
     }
+}
+
+/// Sends a write to its shard. If that returns it after a stall, sends it once more, unless the client has hung up.
+async fn write(workers: &WorkerHandle, socket: &ClientSocket, mut request: KeyRequest) -> Outcome {
+    let started_at = Instant::now();
+    let outcome = workers.request_from(request.clone(), socket.last_heard()).await;
+    let has_stalled = matches!(outcome, Err(ServerError::Overloaded { cause: Some(Refusal::CoreStalled), .. }));
+    if !has_stalled || socket.last_heard().is_some() {
+        return outcome;
+    }
+    let waited = started_at.elapsed();
+    let time_left = request.time_left(waited)?;
+    request.add_age(waited);
+    if let Some(options) = request.options_mut() {
+        options.timeout_ms = u32::try_from(time_left.as_millis()).unwrap_or(u32::MAX).max(1);
+    }
+    workers.request(request).await
 }
 
 /// Returns the bearer token of a request.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_replication::pause::MIN_STALL;
-use sloop_runtime::net::client_status::{ClientStatus, has_hung_up, input_age, unread_bytes};
+use sloop_runtime::net::client_status::{ClientStatus, INPUT_AGE_ERROR, has_hung_up, input_age, unread_bytes};
 use sloop_tls::Socket;
 use sloop_wire::message::{Request, ServerError};
 use tokio::io::ReadBuf;
@@ -67,6 +67,12 @@ impl ClientSocket {
     pub(super) fn check(&self, write: &Request) -> Result<(), ServerError> {
         let shared = &mut *self.lock();
         shared.client_status.check(shared.socket.tcp(), write, Duration::ZERO)
+    }
+
+    /// Returns an upper bound on the time since the client last sent data, if it has hung up.
+    pub(super) fn last_heard(&self) -> Option<Duration> {
+        let shared = self.lock();
+        has_hung_up(shared.socket.tcp()).then(|| input_age(shared.socket.tcp()) + INPUT_AGE_ERROR)
     }
 
     /// Waits for `delay`, and then until the client has hung up. Must run in the connection's task, since a socket

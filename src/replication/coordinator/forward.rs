@@ -175,6 +175,10 @@ impl Forward {
             matches!(response, Err(RpcError::Lost)) && cx.state.view.version < ClusterVersion::FIFTH;
         let (error, may_have_written) = match response {
             Ok(PeerResponse::Outcome(outcome)) => match *outcome {
+                Err(ServerError::TooLate { .. }) if self.goes_back_to_client(cx) => {
+                    cx.state.return_stalled(cx.reply_to);
+                    return Progress::Done;
+                }
                 Err(error) if may_succeed_elsewhere(&error) => {
                     let may_have_written = error.may_have_written();
                     (Some(error), may_have_written)
@@ -332,6 +336,14 @@ impl Forward {
     fn waits_for_failure(&self, cx: &RequestContext) -> bool {
         let is_reachable = |node| cx.state.verdict(self.partition, node) < Verdict::Unreachable;
         self.is_patch() || (has_large_value(&self.request) && self.last_tried.is_some_and(is_reachable))
+    }
+
+    /// Returns whether a write that a stalled coordinator has returned goes on to its client, which may have given up.
+    fn goes_back_to_client(&self, cx: &RequestContext) -> bool {
+        cx.now() > cx.reply_to.arrival.returns_after
+            && self.request.is_write()
+            && self.in_flight == 0
+            && !cx.state.is_maybe_written(cx.requester())
     }
 
     fn has_write_in_flight(&self) -> bool {

@@ -458,6 +458,9 @@ impl Coordinator {
         write: PendingWrite,
         newest: &mut KeyVersions,
     ) {
+        if reply_to.arrival.has_stalled(&state.pauses) && !state.is_maybe_written(reply_to.requester) {
+            return state.return_stalled(reply_to);
+        }
         let write = match write.apply(state, newest) {
             Ok(write) => write,
             Err(error @ ServerError::NoMajority { .. }) => return self.context(state, reply_to).fail_quorum(error),

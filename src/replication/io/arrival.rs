@@ -6,6 +6,7 @@ use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::Instant;
 
+use crate::pause::{MIN_STALL, Pauses};
 use crate::peer::PeerRequest;
 
 /// When something was sent, in microseconds on this node's monotonic clock. That may be before the clock started.
@@ -43,6 +44,10 @@ pub struct Arrival {
     pub deadline: Instant,
     /// Whether the sender would try another node after an error. A Redis client would not.
     pub can_fail_over: bool,
+    /// If a stall ends after this time, a write that has not been stored goes back to its sender, because only that can
+    /// tell whether the client is still there. A write is spared once it is older than a stall, so that it completes
+    /// even on a node that keeps stalling.
+    pub returns_after: Instant,
 }
 
 impl Arrival {
@@ -52,14 +57,22 @@ impl Arrival {
         let options = request.options();
         let sent = SentAt::before(now, delay);
         let first_sent = SentAt(sent.0.saturating_sub(i64::from(options.age_ms) * 1_000));
-        Arrival { first_sent, sent, deadline: now + options.timeout().saturating_sub(delay), can_fail_over: true }
+        let deadline = now + options.timeout().saturating_sub(delay);
+        let returns_after = Arrival::returns_after(now, Duration::from_millis(options.age_ms.into()));
+        Arrival { first_sent, sent, deadline, can_fail_over: true, returns_after }
+    }
+
+    /// Returns [`Arrival::returns_after`] for a write that had this `age` when its client was last known to be there.
+    #[inline]
+    pub fn returns_after(checked_at: Instant, age: Duration) -> Instant {
+        if age < MIN_STALL { checked_at + MIN_STALL } else { Instant(u64::MAX) }
     }
 
     /// Returns the arrival of a first attempt that has just been sent.
     #[inline]
     pub fn fresh(now: Instant, timeout: Duration) -> Arrival {
         let sent = SentAt::before(now, Duration::ZERO);
-        Arrival { first_sent: sent, sent, deadline: now + timeout, can_fail_over: true }
+        Arrival { first_sent: sent, sent, deadline: now + timeout, can_fail_over: true, returns_after: Instant(u64::MAX) }
     }
 
     /// Returns the arrival of a peer request with a timeout of `timeout_ms`. A forwarded client request carries its own
@@ -72,7 +85,12 @@ impl Arrival {
         delay: impl FnOnce(&Request) -> Duration,
     ) -> Arrival {
         match request {
-            PeerRequest::Forward(request) => Arrival::new(now, request, delay(request)),
+            PeerRequest::Forward(request) => {
+                let delay = delay(request);
+                let age = Duration::from_millis(request.options().age_ms.into());
+                let returns_after = Arrival::returns_after(now.saturating_sub(delay), age);
+                Arrival { returns_after, ..Arrival::new(now, request, delay) }
+            }
             _ => Arrival::fresh(now, Duration::from_millis(timeout_ms.into()).min(MAX_TIMEOUT)),
         }
     }
@@ -84,6 +102,12 @@ impl Arrival {
     #[inline]
     pub fn check(&self, now: Instant, request: &Request) -> Result<(), ServerError> {
         request.time_left(self.sent.age(now)).map(|_| ())
+    }
+
+    /// Returns whether a write has waited through a stall, so that it must not be stored.
+    #[inline]
+    pub(crate) fn has_stalled(&self, pauses: &Pauses) -> bool {
+        pauses.stalled_until.is_some_and(|until| until > self.returns_after)
     }
 
     /// Returns whether it is too late to start a peer request.

@@ -440,6 +440,9 @@ impl Shard {
         let key = linearizable_key(&request);
         let mut store_error = None;
         if request.is_write() {
+            if reply_to.arrival.has_stalled(&state.pauses) {
+                return state.return_stalled(reply_to);
+            }
             store_error = store.admit_to(|| request.partition(state.ring), || request.may_shrink()).err();
         }
         if let Some(AdmissionError::Overloaded { .. }) = store_error

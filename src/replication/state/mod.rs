@@ -422,6 +422,11 @@ impl ShardState {
         self.maybe_written.insert(requester, write);
     }
 
+    /// Returns whether another coordinator may have applied this write.
+    pub(crate) fn is_maybe_written(&self, requester: Requester) -> bool {
+        self.maybe_written.contains_key(&requester)
+    }
+
     /// Reports that this shard refuses a request, for the metrics and the log.
     pub(crate) fn record_refusal(&mut self, cause: Refusal) {
         self.effects.push(Effect::Event(Event::Refused(cause)));
@@ -431,6 +436,16 @@ impl ShardState {
     pub(crate) fn refuse(&mut self, requester: Requester, cause: Refusal) {
         self.record_refusal(cause);
         self.reply(requester, Err(ServerError::overloaded(cause)));
+    }
+
+    /// Returns a write that has waited through a stall to its sender.
+    pub(crate) fn return_stalled(&mut self, ReplyTo { requester, arrival }: ReplyTo) {
+        match requester {
+            Requester::Peer(_) => {
+                self.reply(requester, Err(ServerError::TooLate { waited_ms: arrival.sent.age_ms(self.now.instant) }))
+            }
+            _ => self.refuse(requester, Refusal::CoreStalled),
+        }
     }
 
     /// Replies to a client, or to the peer that forwarded the client's request.

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use sloop_replication::pause::{MIN_PAUSE, MIN_STALL};
+use sloop_replication::pause::{MIN_PAUSE, STUCK_AFTER};
 use sloop_replication::shard::VotingStatus;
 use sloop_wire::types::{CoreId, NodeId};
 use tokio::sync::watch;
@@ -275,7 +275,7 @@ impl Heartbeats {
 
     /// Returns whether the process has just resumed from a stall, and the watchdog has not run since.
     fn was_paused(&self, now_ms: u64) -> bool {
-        Duration::from_millis(now_ms.saturating_sub(self.watched_at_ms.load(Ordering::Acquire))) >= MIN_STALL
+        Duration::from_millis(now_ms.saturating_sub(self.watched_at_ms.load(Ordering::Acquire))) >= STUCK_AFTER
     }
 
     fn check_liveness_at(&self, now_ms: u64) -> Result<(), Unresponsive> {

@@ -11,11 +11,14 @@ use nix::sys::socket::getsockopt;
 use nix::{getsockopt_impl, libc, sockopt_impl};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{ioctl_fionread, retry_on_intr};
-use sloop_replication::pause::MIN_STALL;
+use sloop_replication::pause::{MIN_STALL, STUCK_AFTER};
 use sloop_wire::message::{Request, ServerError};
 
 /// With this many unread bytes, a socket's receive window may have been full. Linux starts with twice as much.
 const FULL_WINDOW_BYTES: usize = 32 * 1_024;
+
+/// The resolution of [`input_age`].
+pub const INPUT_AGE_ERROR: Duration = Duration::from_millis(10);
 
 /// Whether the client of one connection has waited through a stall, and whether it is still there.
 #[derive(Clone, Copy, Debug, Default)]
@@ -109,7 +112,7 @@ impl ClientStatus {
     /// Returns whether the client has given up on a write that has been in progress for `age`.
     #[inline]
     pub fn has_given_up(&self, age: Duration) -> bool {
-        self.presence == Presence::GaveUp || (self.presence == Presence::HungUp && age >= MIN_STALL)
+        self.presence == Presence::GaveUp || (self.presence == Presence::HungUp && age >= STUCK_AFTER)
     }
 
     /// Returns how long the connection's current requests have waited through a stall.
@@ -129,7 +132,7 @@ impl ClientStatus {
             self.on_hang_up();
         }
         let waited = self.waited();
-        if self.has_given_up(age) {
+        if self.presence == Presence::GaveUp || (self.presence == Presence::HungUp && age >= MIN_STALL) {
             let waited_ms = u32::try_from(waited.max(age).max(MIN_STALL).as_millis()).unwrap_or(u32::MAX);
             return Err(ServerError::TooLate { waited_ms });
         }
@@ -147,7 +150,7 @@ pub fn unread_bytes(socket: impl AsFd) -> usize {
     ioctl_fionread(socket).unwrap_or(0) as usize
 }
 
-/// Returns how long ago data last arrived on a TCP socket, to within 10 ms, or zero if the kernel does not tell.
+/// Returns how long ago data last arrived on a TCP socket, or zero if the kernel does not tell.
 pub fn input_age(socket: impl AsFd) -> Duration {
     // The start of `struct tcp_info`, up to `tcpi_last_data_recv`. Its full size depends on the kernel.
     sockopt_impl!(TcpInfo, GetOnly, libc::IPPROTO_TCP, libc::TCP_INFO, [u32; 14]);
@@ -184,7 +187,7 @@ mod tests {
     fn half_closed_client_waits_until_its_connection_fails() {
         let mut status = ClientStatus::default();
         status.on_hang_up();
-        assert!(!status.has_given_up(MIN_STALL / 2) && status.has_given_up(MIN_STALL));
+        assert!(!status.has_given_up(STUCK_AFTER / 2) && status.has_given_up(STUCK_AFTER));
         status.on_output();
         status.on_stall(accepted().1.socket, Duration::ZERO);
         status.on_hang_up();

@@ -2,7 +2,7 @@
 
 use sloop_replication::ids::RequestId;
 use sloop_replication::io::Input;
-use sloop_replication::pause::MIN_STALL;
+use sloop_replication::pause::STUCK_AFTER;
 
 use super::Worker;
 use super::in_flight::{InFlight, Origin, Withdrawable};
@@ -28,7 +28,7 @@ impl Worker {
         });
         self.withdraw(writes);
         if self.requests.len() > MAX_CHECKED_PER_TICK {
-            self.check_abandoned_at = now + MIN_STALL / 4;
+            self.check_abandoned_at = now + STUCK_AFTER / 4;
         }
     }
 

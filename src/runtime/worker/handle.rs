@@ -70,9 +70,22 @@ impl WorkerHandle {
     /// [`ServerError::QuorumNotMet`] if the worker does not respond by the deadline, in which case a write may still
     /// become visible.
     pub async fn request(&self, request: Request) -> Outcome {
+        self.request_from(request, None).await
+    }
+
+    /// Like [`WorkerHandle::request`], for a client that may have hung up. If so, it was `last_heard` this long ago, and
+    /// its write is refused if the worker has stalled since.
+    ///
+    /// # Errors
+    /// Those of [`WorkerHandle::request`].
+    pub async fn request_from(&self, request: Request, last_heard: Option<Duration>) -> Outcome {
         let client = self.client.clone();
         let tenant = client.as_ref().map_or(Tenant::SOLE, |client| client.access.tenant());
-        let arrival = Arrival::new(self.clock.instant(), &request, Duration::ZERO);
+        let now = self.clock.instant();
+        let mut arrival = Arrival::new(now, &request, Duration::ZERO);
+        if let Some(ago) = last_heard {
+            arrival.returns_after = now.saturating_sub(ago);
+        }
         let core = self.cores.core_of(request.partition(self.ring));
         let (_, permits) = &self.workers[core.index()];
         let permit = timeout(request.timeout(), permits.acquire(tenant, 1)).await;

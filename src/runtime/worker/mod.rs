@@ -18,7 +18,7 @@ use sloop_replication::io::event::Event;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Effect, Effects, Input};
 use sloop_replication::limits::SATURATION_THRESHOLD;
-use sloop_replication::pause::MIN_STALL;
+use sloop_replication::pause::STUCK_AFTER;
 use sloop_store::{Engine, Fetch, MAX_PREFETCH, ShardDriver};
 use sloop_wire::message::{NodeInfo, Refusal, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};
@@ -249,7 +249,7 @@ impl Worker {
                 let (origin, now) = (Origin::Worker(from, id), self.now.instant);
                 if let Err(error) = arrival.check(now, &request) {
                     self.fail_request(origin, &request, arrival, error);
-                } else if request.is_write() && now.since(sent_at) >= MIN_STALL {
+                } else if request.is_write() && now.since(sent_at) >= STUCK_AFTER {
                     // Only the sender can tell whether the client has given up during a stall. If not, it tries again.
                     let error = self.parts.metrics.record_refusal(Refusal::CoreStalled);
                     self.fail_request(origin, &request, arrival, error);

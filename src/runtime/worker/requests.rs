@@ -96,6 +96,7 @@ impl Worker {
         let arrival = Arrival {
             first_sent: SentAt::before(started_at, Duration::ZERO),
             can_fail_over: false,
+            returns_after: Arrival::returns_after(self.now.instant, self.now.instant.since(started_at)),
             ..Arrival::fresh(self.now.instant, request.timeout())
         };
         match checked {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sloop_replication::pause::MIN_STALL;
 use sloop_store::driver::{BUSY_TICK, IDLE_TICK};
 use sloop_wire::types::Instant;
 
@@ -41,6 +42,8 @@ impl TickSchedule {
     ) -> Option<Duration> {
         let next = shard_timer.map_or(self.next_tick, |due| self.next_tick.min(due.max(now + TIMER_RESOLUTION)));
         let next = wal_timer.map_or(next, |due| next.min(due));
+        // A longer sleep could not be told from a stall.
+        let next = next.min(now + MIN_STALL / 2);
         if now < self.timer_expires_at && self.timer_expires_at <= next {
             return None;
         }
@@ -60,7 +63,7 @@ mod tests {
         let (mut schedule, now) = (TickSchedule::default(), Instant(1_000_000));
         assert!(schedule.is_tick_due(now, false));
         schedule.on_tick(now, false);
-        assert_eq!(schedule.next_timer(now, None, None), Some(IDLE_TICK));
+        assert_eq!(schedule.next_timer(now, None, None), Some(MIN_STALL / 2));
 
         let started_at = now + MS;
         assert!(!schedule.is_tick_due(started_at, true));

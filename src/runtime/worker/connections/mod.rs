@@ -27,6 +27,7 @@ use tokio::sync::watch;
 use self::intake::{CONTENDED_READ_QUOTA, Intake, READ_BYTES, READ_QUOTA, ReadQuota};
 use super::Worker;
 use crate::net::auth::Authenticator;
+use crate::net::client_status::INPUT_AGE_ERROR;
 use crate::net::dial::Dialed;
 use crate::net::inbound::{Accepted, Caller, Connection};
 use crate::net::lane::Lane;
@@ -152,7 +153,7 @@ impl Connections {
             connection.reauthenticate(&authenticator).map_err(std::io::Error::other)?;
             self.poller.add(connection.socket(), connection.token)?;
             // The front-end thread may also have stalled on its own.
-            connection.on_stall(self.resumed_at.map_or(MIN_STALL, |at| now.since(at).min(MIN_STALL)));
+            connection.on_stall(self.resumed_at.map_or(MIN_STALL, |at| now.since(at).saturating_sub(INPUT_AGE_ERROR).min(MIN_STALL)));
             connection.schedule();
             Ok(connection)
         });

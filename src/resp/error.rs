@@ -114,6 +114,14 @@ impl Error {
         Error::new(format!("UNCERTAIN the transaction failed, but some of its keys may have been written: {cause}"))
     }
 
+    /// Returns what replaces an encoded `TRYAGAIN` reply in a pipeline whose other commands may write, or `None` for any
+    /// other reply. On `TRYAGAIN`, go-redis would send the whole pipeline again.
+    #[inline]
+    pub fn in_pipeline_with_writes(reply: &[u8]) -> Option<Error> {
+        let cause = String::from_utf8_lossy(reply.strip_prefix(b"-TRYAGAIN ")?.trim_ascii_end());
+        Some(Error::new(format!("UNCERTAIN the command failed, but writes in its pipeline may have taken effect: {cause}")))
+    }
+
     /// Returns the error in an encoded reply, if it reports a limit or an outage that is specific to sloop.
     #[inline]
     pub fn failure_in(reply: &[u8]) -> Option<Error> {

@@ -155,17 +155,23 @@ impl Session {
     pub fn on_outcome(&mut self, cx: Context, out: &mut BytesMut, position: u64, outcome: Outcome, must_shed: bool) {
         self.steps.on_outcome(cx.now, position, outcome, must_shed);
         self.steps.put_replies(out, self.client.protocol, cx.cluster_time);
-        self.count_rejections(cx);
+        self.after_replies(cx);
     }
 
     /// Adds one step, from the current command or from the next one in `input`.
     pub fn advance(&mut self, cx: Context, input: &mut BytesMut, out: &mut BytesMut) -> Next {
+        self.steps.has_more_input = !input.is_empty();
         let next = self.add_step(cx, input, out);
-        self.count_rejections(cx);
+        self.steps.has_more_input = !input.is_empty();
+        self.after_replies(cx);
         next
     }
 
-    fn count_rejections(&mut self, cx: Context) {
+    /// Counts the rejections, and notices the end of a pipeline.
+    fn after_replies(&mut self, cx: Context) {
+        if !self.steps.has_more_input && self.is_idle() {
+            self.steps.writes = 0;
+        }
         for (command, error) in mem::take(&mut self.steps.rejections) {
             cx.metrics.redis.record_rejection(command, &error);
         }
@@ -264,6 +270,9 @@ impl Session {
                 return Next::Close;
             }
         };
+        if self.exec_time.is_none() {
+            self.steps.has_more_input = bytes < input.len();
+        }
         let id = CommandId::of(&args);
         self.steps.command = id.label(&args);
         let is_immediate =

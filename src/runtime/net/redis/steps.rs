@@ -117,6 +117,10 @@ pub(super) struct Steps {
     pub(super) watched: Watched,
     /// Whether the EXEC of a watched key has failed, and the session has yet to drop its commands.
     pub(super) has_failed_exec: bool,
+    /// The writes since the connection was last idle, except for those that have failed without an effect.
+    pub(super) writes: usize,
+    /// Whether the client has sent commands that have not become steps yet.
+    pub(super) has_more_input: bool,
 }
 
 impl Steps {
@@ -148,6 +152,7 @@ impl Steps {
     pub(super) fn push_request(&mut self, request: Request, target: Target) {
         let (key_hash, bytes) = (request.key().map(Key::ring_hash), request_bytes(&request) + target.bytes());
         self.held_bytes += bytes;
+        self.writes += usize::from(request.is_write());
         self.pipeline
             .push((Step::Request { request, target, started_at: None, outcome: None }, bytes, self.command), key_hash);
     }
@@ -252,6 +257,7 @@ impl Steps {
             self.backoff_until = now + if is_shed { RETRY_AFTER.max(age / 2) } else { RETRY_AFTER };
             return self.pipeline.retry(position);
         }
+        self.writes -= usize::from(request.is_write() && result.as_ref().is_err_and(|error| !error.may_have_written()));
         *outcome = Some(result);
         *bytes += result_bytes;
         self.held_bytes += result_bytes;
@@ -307,6 +313,11 @@ impl Steps {
             transaction.on_reply(out, start);
         } else if let Some(error) = Error::rejection_in(&out[start..]) {
             self.rejections.push((command, error));
+        } else if let Some(error) = Error::in_pipeline_with_writes(&out[start..])
+            && (self.writes > 0 || self.has_more_input)
+        {
+            out.truncate(start);
+            error.put(out);
         }
     }
 

@@ -257,3 +257,30 @@ fn waiting_commands_are_charged_and_throttled() {
         assert!(bytes.contains(&session.queued_bytes()), "{}", session.queued_bytes());
     }
 }
+
+#[test]
+fn only_a_pipeline_without_other_writes_is_told_to_try_again() {
+    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
+    let mut session = session();
+    for (commands, expected) in [
+        (&["INCR app:up", "GET app:down"][..], "-UNCERTAIN"),
+        (&["GET app:down"], "-TRYAGAIN"),
+        (&["GET app:down", "INCR app:up"], "-UNCERTAIN"),
+        (&["INCR app:down"], "-TRYAGAIN"),
+        (&["INCR app:down", "INCR app:up"], "-UNCERTAIN"),
+        (&["MGET app:down", "MULTI", "INCR app:up", "EXEC"], "-UNCERTAIN"),
+        (&["GET app:down", "GET app:down"], "-TRYAGAIN"),
+    ] {
+        run(&mut session, commands, false);
+        let mut out = BytesMut::new();
+        while let Some(Attempt { position, request, .. }) = session.start(START, 0) {
+            let is_up = request.key().unwrap().as_bytes().ends_with(b"up");
+            let outcome = if is_up { edited() } else { Err(ServerError::NoMajority { needed: 2, got: 1 }) };
+            session.on_outcome(context(&metrics), &mut out, position, outcome, false);
+        }
+        let replies = String::from_utf8(out.to_vec()).unwrap();
+        let mut errors: Vec<&str> = replies.split_whitespace().filter(|word| word.starts_with('-')).collect();
+        errors.dedup();
+        assert!(errors == [expected] && session.is_idle(), "{commands:?}: {replies}");
+    }
+}

@@ -71,6 +71,12 @@ pub const PEER_REQUEST_TIMEOUT: Duration = HUNG_DISK_TIMEOUT.saturating_mul(2);
 /// A store that has accepted no write for this long counts as hung, and its writes are rejected without waiting.
 pub const MAX_WRITE_STALL: Duration = HUNG_DISK_TIMEOUT.saturating_mul(2);
 
+/// Interval at which a replica asks the fallbacks whether they have hints.
+pub const HINT_POLL_INTERVAL: Duration = PING_INTERVAL.saturating_mul(4);
+
+/// How long a fallback's answer that it has none lets reads report a staleness bound. It outlasts a late answer.
+pub const HINT_REPORT_LIFETIME: Duration = HINT_POLL_INTERVAL.saturating_mul(3);
+
 /// How long others are preferred to a peer that has timed out or been bypassed, before it gets another chance.
 pub const PEER_COOLDOWN: Duration = PEER_REQUEST_TIMEOUT.saturating_mul(5);
 

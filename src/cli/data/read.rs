@@ -136,9 +136,9 @@ fn describe_quorum(entry: &Entry) -> String {
     let names = entry.replica_names().join(", ");
     let hedged = if hedged { ", one of them to a hedged request" } else { "" };
     let staleness = match staleness_ms {
-        Some(0) => "includes every acknowledged write".to_owned(),
-        Some(ms) => format!("includes every write acknowledged more than {ms} ms earlier"),
-        None => "may miss writes that other replicas have".to_owned(),
+        Some(0) => "includes every write that W replicas have acknowledged".to_owned(),
+        Some(ms) => format!("includes every write that W replicas acknowledged more than {ms} ms earlier"),
+        None => "may miss writes that other nodes have".to_owned(),
     };
     let behind = if behind_context { "; the replicas that responded are behind the context" } else { "" };
     format!("{names} responded ({replicas} of {n} replicas, R {required}){hedged}: {staleness}{behind}")

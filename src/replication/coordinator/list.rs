@@ -265,6 +265,7 @@ impl Listing {
     /// Merges the replica pages of a listing that has reached its quorum.
     pub(super) fn into_page(mut self, state: &ShardState) -> PendingPage {
         let is_current = state.quorums.intersects_writes(self.fanout.quorum.report().replicas.into())
+            && state.sloppy_writes.settled_since(state.now.instant).is_some()
             && !counts_local_writes(state, effective_quorum(&self.request, state.quorums), self.fanout.quorum);
         let quorum = QuorumReport {
             hedged: self.fanout.hedged_to.is_some(),

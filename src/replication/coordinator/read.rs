@@ -4,6 +4,8 @@
 //!
 //! Some writes start with a read: see [`PendingWrite::reads_first`].
 
+use std::time::Duration;
+
 use sloop_wire::message::{
     Get, QuorumReport, ReadResult, Reply, RequestOptions, ServerError, VersionInfo, VersionList,
 };
@@ -50,6 +52,8 @@ pub(super) struct Read {
     /// For each replica, when it was last proven in sync with the local one. The proofs are captured when the read
     /// starts, because a later proof says nothing about data that was read earlier.
     sync_proofs: Proofs,
+    /// Since when the replicas had had all sloppy writes when the read started.
+    settled_since: Option<Instant>,
     /// Number of hedges sent in place of unresponsive replicas, which are exempt from the hedge budget.
     unbudgeted_hedges: usize,
     /// The time halfway to the deadline, after which every replica that has not responded counts as unresponsive.
@@ -101,6 +105,7 @@ impl Read {
             remote_error: None,
             deferred_requests: None,
             sync_proofs: Proofs::new(),
+            settled_since: None,
             unbudgeted_hedges: 0,
             halfway_to_deadline: Instant::default(),
             extra_replica_until: None,
@@ -190,6 +195,7 @@ impl Read {
         if !matches!(self.purpose, ReadPurpose::Get) {
             return;
         }
+        self.settled_since = state.sloppy_writes.settled_since(state.now.instant);
         let is_weak = self.may_miss_writes(state) || self.counts_local_writes(state);
         if is_weak {
             state.sync_proofs.on_read(state.now.instant);
@@ -501,7 +507,7 @@ impl Read {
         let quorum = QuorumReport {
             hedged: self.fanout.hedged_to.is_some(),
             degraded: counts.replicas < counts.required,
-            staleness_ms: self.staleness_ms(state),
+            staleness_ms: self.staleness_ms(state).filter(|bound_ms| self.covers_sloppy_writes(state, *bound_ms)),
             behind_context: self.is_behind_context(),
             ..counts
         };
@@ -618,7 +624,13 @@ impl Read {
         })
     }
 
-    /// Returns the staleness bound of the responses, rounded up, or `None` if there is no proven bound.
+    /// Returns whether the fallbacks had delivered their hints by the time that a staleness bound refers to.
+    fn covers_sloppy_writes(&self, state: &ShardState, bound_ms: u32) -> bool {
+        let proven_at = state.now.instant.saturating_sub(Duration::from_millis(bound_ms.into()));
+        self.settled_since.is_some_and(|since| since <= proven_at)
+    }
+
+    /// Returns the staleness bound for the writes that replicas have acknowledged, rounded up, or `None` if there is no proven bound.
     fn staleness_ms(&self, state: &ShardState) -> Option<u32> {
         let counts_local_writes = self.counts_local_writes(state);
         if state.quorums.intersects_writes(self.responses.len()) && !counts_local_writes {

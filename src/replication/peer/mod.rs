@@ -64,6 +64,9 @@ pub enum PeerRequest {
     Withdraw { key: Key, operation: OperationNumber },
     /// Count the backlog of hints that the shard of this partition has for `target`, in all of its partitions. Answered
     /// by [`PeerResponse::Backlog`].
+    ///
+    /// If `target` is the receiver itself, asks whether it has hints for any node. Before cluster version 5, it may
+    /// deny that although it has.
     CountHints { partition: Partition, target: NodeId },
     /// Read the node's change log, through the shard of this partition. Answered by [`PeerResponse::Changes`]. Needs
     /// cluster version 4.

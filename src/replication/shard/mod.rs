@@ -477,7 +477,7 @@ impl Shard {
         mut request: PeerRequest,
         store: &mut impl LocalStore,
     ) {
-        if !matches!(request, PeerRequest::Gc(_) | PeerRequest::Ping(_) | PeerRequest::Changes(..)) {
+        if !matches!(request, PeerRequest::Gc(_) | PeerRequest::Ping(_) | PeerRequest::CountHints { .. } | PeerRequest::Changes(..)) {
             self.gc.pace.on_request();
         }
         if request.is_read() || request.is_write() {
@@ -529,6 +529,9 @@ impl Shard {
                     paxos.withdraw(state, waiter);
                 }
                 state.respond(reply_to.requester, PeerResponse::Ack);
+            }
+            PeerRequest::CountHints { target, .. } if target == state.view.me => {
+                state.respond(reply_to.requester, state.report_hints());
             }
             PeerRequest::CountHints { partition, target } => {
                 state.respond(reply_to.requester, state.count_hints(partition, target));
@@ -589,6 +592,10 @@ impl Shard {
             RpcPurpose::Ping(peer) => state.on_ping_response(partition, peer, &response),
             RpcPurpose::LagProbe(sent_at) => state.lag.on_pong(state.now.instant, to, sent_at, &response),
             RpcPurpose::CountHints(peer) => state.hint_wait.on_response(state.now.instant, peer, &response),
+            RpcPurpose::HintPoll(core) => {
+                let network_time = state.network_time(to);
+                state.sloppy_writes.on_response(state.now.instant, core, network_time, &response);
+            }
             RpcPurpose::Hint(hint) => hint_replay::on_response(state, &hint, &response),
             RpcPurpose::ReadRepair | RpcPurpose::Announcement | RpcPurpose::Withdrawal => {}
             RpcPurpose::Compare(id) => repair.anti_entropy.on_compared(state, id, response),
@@ -843,6 +850,7 @@ impl Shard {
         self.state.recent_changes.expire(self.state.now.instant);
         self.state.network_waits.retain(|id| self.coordinator.contains(&Requester::Client(id)));
         self.state.announce_large_merges();
+        self.state.poll_fallbacks();
         self.state.respond_without_slow_replicas();
         let Shard { state, coordinator, repair, .. } = self;
         coordinator.on_timers(state);

@@ -3,4 +3,5 @@
 
 pub(crate) mod divergent_keys;
 pub(crate) mod sync_proofs;
+pub(crate) mod sloppy_writes;
 pub(crate) mod missing_partitions;

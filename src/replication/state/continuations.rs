@@ -133,6 +133,8 @@ pub(crate) enum RpcPurpose {
     Withdrawal,
     /// A request for the number of hints that a peer core has left for this node.
     CountHints(PeerCore),
+    /// The question to a fallback whether it has any hints.
+    HintPoll(PeerCore),
     /// An anti-entropy comparison.
     Compare(ComparisonId),
     /// A comparison before a transfer, which finds the gained partitions that are already in sync.

@@ -10,6 +10,7 @@ pub(crate) mod verdict;
 mod lag;
 mod recent_changes;
 mod hint_wait;
+mod hint_polls;
 pub(crate) mod key_queues;
 pub(crate) mod pending_responses;
 pub(crate) mod config;
@@ -65,6 +66,7 @@ use crate::quorum::Quorums;
 use crate::ring::{ChangeStep, Liveness, View};
 use crate::staleness::divergent_keys::{DivergentKeys, DivergentLeaves};
 use crate::staleness::missing_partitions::MissingPartitions;
+use crate::staleness::sloppy_writes::SloppyWrites;
 use crate::staleness::sync_proofs::SyncProofs;
 use crate::throttle::Throttle;
 use crate::throttle::pacing::PeerPacing;
@@ -108,6 +110,7 @@ pub(crate) struct ShardState {
     pub(crate) peers: PeerTracker,
     pub(crate) lag: LagMeter,
     pub(crate) sync_proofs: SyncProofs,
+    pub(crate) sloppy_writes: SloppyWrites,
     pub(crate) recent_changes: RecentChanges,
     pub(crate) missing: MissingPartitions,
     pub(crate) acceptor_statuses: AcceptorStatuses,
@@ -166,7 +169,7 @@ impl ShardState {
         for (partition, record) in config.acceptors {
             acceptor_records.insert(partition, (record, Lsn(0)));
         }
-        ShardState {
+        let mut state = ShardState {
             now,
             pauses: Pauses::default(),
             effects: Effects::new(),
@@ -191,6 +194,7 @@ impl ShardState {
             peers: if config.avoids_slow_nodes { PeerTracker::default() } else { PeerTracker::ignoring_delays() },
             lag: LagMeter::default(),
             sync_proofs: SyncProofs::default(),
+            sloppy_writes: SloppyWrites::default(),
             recent_changes: RecentChanges::default(),
             ballots: Ballots::new(seed, proposer),
             acceptor_statuses: AcceptorStatuses::new(config.is_first_boot, &missing),
@@ -216,7 +220,9 @@ impl ShardState {
             fences: Fences::new(seed),
             sweeps: Sweeps::new(config.min_swept_floors),
             stats: Stats::default(),
-        }
+        };
+        state.find_fallbacks();
+        state
     }
 
     /// Returns the sum of all table sizes and byte counts, which is 0 for an idle shard.
@@ -263,6 +269,9 @@ impl ShardState {
         let previous = std::mem::replace(&mut self.view, view);
         for member in previous.members.iter().filter(|member| member.liveness != Liveness::Down) {
             self.ping_if_down(member.node);
+        }
+        if !self.view.has_same_topology(&previous) || self.view.cleaned_up != previous.cleaned_up {
+            self.find_fallbacks();
         }
         if !self.rewinds_trees() {
             self.recent_changes.clear();

@@ -387,7 +387,7 @@ pub struct QuorumReport {
     /// whether it may have left earlier values as siblings.
     pub degraded: bool,
     /// The staleness bound of a read: it reflects every write that W replicas had acknowledged more than this many
-    /// milliseconds earlier. 0 if enough replicas responded, and `None` if no bound is known
+    /// milliseconds earlier. 0 if enough replicas responded. `None` if no bound is known, or a fallback may hold writes
     /// (docs/concepts/staleness.md).
     pub staleness_ms: Option<u32>,
     /// Whether the reply is missing a write that is included in the context passed in [`Get::after`].

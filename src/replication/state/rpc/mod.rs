@@ -70,6 +70,7 @@ impl PendingRpc {
                     | RpcPurpose::Announcement
                     | RpcPurpose::Withdrawal
                     | RpcPurpose::CountHints(_)
+                    | RpcPurpose::HintPoll(_)
                     | RpcPurpose::Gc(_)
                     | RpcPurpose::Compare(_)
                     | RpcPurpose::TransferCheck(_)
@@ -106,7 +107,7 @@ impl Rpcs {
     /// Returns the number of RPCs in flight. Comparisons and probes are excluded, because they are periodic.
     pub(crate) fn in_flight(&self) -> usize {
         self.pending
-            .keys_where(|request| !matches!(request.purpose, RpcPurpose::Compare(_) | RpcPurpose::LagProbe(_)))
+            .keys_where(|request| !matches!(request.purpose, RpcPurpose::Compare(_) | RpcPurpose::LagProbe(_) | RpcPurpose::HintPoll(_)))
             .len()
     }
 }
@@ -119,7 +120,7 @@ impl RpcPurpose {
             RpcPurpose::QuorumRead(_) | RpcPurpose::Withdrawal => Traffic::Request,
             RpcPurpose::Hint(_) => Traffic::Hint,
             RpcPurpose::Session(_, traffic) => *traffic,
-            RpcPurpose::Recover(_) | RpcPurpose::CountHints(_) => Traffic::Check,
+            RpcPurpose::Recover(_) | RpcPurpose::CountHints(_) | RpcPurpose::HintPoll(_) => Traffic::Check,
             RpcPurpose::Copy(_) => Traffic::Repair,
             RpcPurpose::Push(..) | RpcPurpose::ReadRepair => Traffic::Repair,
             RpcPurpose::Compare(_) | RpcPurpose::TransferCheck(_) | RpcPurpose::Gc(_) => Traffic::Check,
@@ -225,6 +226,8 @@ impl ShardState {
     /// Records a new connection to a node. That does not make up for responses that it still owes.
     pub(crate) fn on_connected(&mut self, node: NodeId) {
         self.peers.on_connected(node);
+        self.sloppy_writes.on_connected(node);
+        self.poll_fallbacks();
         self.needed_voters.retain(|(other, _)| *other != node);
         self.ping_if_down(node);
         for id in self.rpcs.pending.keys_where(|rpc| rpc.to == node && rpc.is_prompt) {
@@ -258,7 +261,7 @@ impl ShardState {
         }
         match response {
             // A core that answers probes may still be late with everything that needs its disk.
-            Ok(_) if matches!(request.purpose, RpcPurpose::LagProbe(_)) => {}
+            Ok(_) if matches!(request.purpose, RpcPurpose::LagProbe(_) | RpcPurpose::HintPoll(_)) => {}
             Ok(PeerResponse::Rejected(Rejection::Timeout)) => self.peers.on_timeout(request.peer, self.now.instant),
             Ok(response) => {
                 let is_read = matches!(

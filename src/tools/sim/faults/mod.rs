@@ -249,7 +249,9 @@ impl Faults<'_> {
         for (_, peer) in &links {
             self.cluster.record_fault(*peer);
         }
-        self.cluster.env.network.cut.extend(links.iter().copied());
+        let env = &mut self.cluster.env;
+        env.network.cut.extend(links.iter().copied());
+        env.checker.model.cuts.extend(links.iter().map(|link| (*link, env.now)));
         self.cluster.end_fault_after(20, 4_000, FaultEnd::Reconnect(links));
     }
 
@@ -585,6 +587,7 @@ impl Faults<'_> {
         network.cut.remove(&(from, to));
         network.congested.remove(&(from, to));
         network.slow.remove(&(from, to));
+        self.cluster.env.checker.model.cuts.remove(&(from, to));
         self.cluster.env.connect(from, to);
         self.cluster.record_fault(from);
         self.cluster.record_fault(to);
@@ -608,6 +611,7 @@ impl Faults<'_> {
     fn end_all_but(&mut self, down: Option<NodeIndex>) {
         self.cluster.env.log(|_| "-- all faults end".to_owned());
         self.cluster.env.network = NetworkFaults::default();
+        self.cluster.env.checker.model.cuts.clear();
         let nodes = self.cluster.nodes.len();
         for index in (0..nodes).filter(|index| Some(*index) != down) {
             self.heal_node(index);

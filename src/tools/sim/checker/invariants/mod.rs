@@ -1,6 +1,7 @@
 //! The invariants. The checker passes every observation to each of them. docs/internals/simulation.md lists them.
 
 mod write_quorum;
+mod unstored;
 mod zones;
 mod hints;
 mod restart;
@@ -76,6 +77,7 @@ pub(super) fn all() -> Invariants {
     use Keys::{All, Linearizable, Ordinary};
     vec![
         ("write_quorum", Ordinary, Box::new(write_quorum::observe)),
+        ("unstored", Ordinary, Box::new(unstored::Unstored::default())),
         ("zones", Ordinary, Box::new(zones::Zones::default())),
         ("hints", Ordinary, Box::new(hints::Hints::default())),
         ("restart", All, Box::new(restart::Restart::default())),
@@ -91,6 +93,7 @@ pub(super) fn all() -> Invariants {
         ("listing", All, Box::new(listing::observe)),
         ("change_feed", All, Box::new(changes::Changes::default())),
         ("staleness", Ordinary, Box::new(staleness::observe)),
+        ("sloppy_staleness", Ordinary, Box::new(staleness::SloppyWrites::default())),
         ("session", Ordinary, Box::new(staleness::session)),
         ("first_reads", Ordinary, Box::new(first_reads::FirstReads::default())),
         ("repair_fairness", All, Box::new(repairs::RepairFairness::default())),

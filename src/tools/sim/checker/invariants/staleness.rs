@@ -2,6 +2,7 @@
 //! lag. A reply is no staler than its client accepts, and not older than the client's context.
 
 use std::cell::LazyCell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,9 +10,9 @@ use sloop_replication::causality::Context;
 use sloop_replication::quorum::Quorums;
 use sloop_replication::shard::{RegionLag, Shard};
 use sloop_wire::message::{Reply, Request, RequestOptions};
-use sloop_wire::types::{CoreId, Dot};
+use sloop_wire::types::{CoreId, Dot, Key};
 
-use super::{CheckResult, Instant, KeyModel, Model, NodeIndex, Observation, fail_on_key};
+use super::{CheckResult, Instant, Invariant, KeyModel, Model, NodeIndex, Observation, fail_on_key};
 use crate::checker::model::{AckedWrites, Call};
 
 /// Tolerance for the latency of a fault-free request and for millisecond clocks.
@@ -33,9 +34,11 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
         );
     }
     let has_regions = spans_regions(model, call);
+    // A limit applies to the writes that replicas have acknowledged, so a fallback can still void the bound.
+    let has_fallbacks = model.nodes.len() > usize::from(quorum.n);
     if let Some(accepted) = accepted.filter(|accepted| *accepted != RequestOptions::ANY_STALENESS)
         && (quorum.replicas < replication.r || (has_regions && call.is_local()))
-        && quorum.staleness_ms.is_none_or(|staleness_ms| staleness_ms > accepted)
+        && quorum.staleness_ms.map_or(!has_fallbacks, |staleness_ms| staleness_ms > accepted)
     {
         return fail_on_key(
             key,
@@ -120,6 +123,45 @@ fn check_local_staleness(model: &Model, now: Instant, (node, core): (NodeIndex, 
         }
     }
     Ok(())
+}
+
+/// Age from which the bound of a read covers a write that has needed a fallback, apart from round trips.
+const SLOPPY_WRITE_AGE: Duration = Duration::from_millis(1_500);
+
+/// The writes with the default W that have needed a fallback, each with the times of its start and acknowledgement.
+#[derive(Default)]
+pub(super) struct SloppyWrites(BTreeMap<Key, Vec<(Dot, Instant, Instant)>>);
+
+impl Invariant for SloppyWrites {
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+        let Observation::Replied { call, outcome: Ok(reply) } = observation else { return Ok(()) };
+        let result = match reply {
+            Reply::Write(written) if written.quorum.fallbacks > 0 && call.request.options().quorum == 0 => {
+                self.0.entry(call.key().clone()).or_default().push((written.dot, call.started_at, now));
+                return Ok(());
+            }
+            Reply::Read(result) => result,
+            _ => return Ok(()),
+        };
+        let (key, key_model) = model.key_of(call);
+        let (Some(bound_ms), Some(writes)) = (result.quorum.staleness_ms, self.0.get(key)) else { return Ok(()) };
+        let Ok(returned) = Context::decode(&result.context, model.config.context_key, key) else { return Ok(()) };
+        let bound = Duration::from_millis(bound_ms.into()) + SLOPPY_WRITE_AGE + 3 * model.config.max_rtt();
+        let cutoff = call.started_at.saturating_sub(bound + bound / 50);
+        // A hint does not survive its disk, and a layout change does not wait for it.
+        let is_intact = |since| {
+            model.changed_at < since
+                && model.nodes.iter().all(|node| node.lost_data_at < since && node.has_clock_run_since(since))
+        };
+        for &(dot, started_at, acked_at) in writes {
+            let is_missed = dot != Dot::NONE && !returned.history().covers(dot) && !key_model.purged.contains(&dot);
+            if is_missed && acked_at < cutoff && is_intact(started_at) {
+                let age = call.started_at.since(acked_at);
+                return fail_on_key(key, format!("a read with a bound of {bound_ms} ms lacks {dot} of {age:?} ago"));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Checks the session guarantee: a read with a context token returns everything that the token covers. If it cannot,

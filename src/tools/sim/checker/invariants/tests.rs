@@ -7,7 +7,7 @@ use sloop_replication::causality::{KeyTtl, Marker, Removals, Sum, Version, Versi
 use sloop_replication::io::Mutation;
 use sloop_replication::merkle::LeafDelta;
 use sloop_replication::ring::ClusterClock;
-use sloop_wire::message::{Field, QuorumReport, Reply, WriteMode, WriteResult};
+use sloop_wire::message::{Field, QuorumReport, Reply, ServerError, WriteMode, WriteResult};
 use sloop_wire::types::WallTime;
 
 use super::fixture::{Fixture, append, append_merge, dot, found, get, key, put, version, version_set, written};
@@ -180,6 +180,33 @@ fn read_must_be_as_fresh_as_its_client_asks() {
         accepts(&mut staleness::observe, &fixture, &call, Reply::Read(read))
     });
     assert_eq!(verdicts, [true, false, false]);
+}
+
+#[test]
+fn bound_must_cover_an_old_sloppy_write() {
+    let (fixture, mut sloppy_writes) = (Fixture::new(5), staleness::SloppyWrites::default());
+    let quorum = QuorumReport { n: 3, required: 2, replicas: 1, fallbacks: 1, ..QuorumReport::default() };
+    let reply = Reply::Write(WriteResult { quorum, ..written(dot(1, 1), &[], false) });
+    assert!(accepts(&mut sloppy_writes, &fixture, &fixture.call(put("v", WriteMode::Blind, None)), reply));
+    let call = Call { started_at: Instant(5_000_000), ..fixture.call(get()) };
+    let verdicts = [Some(0), Some(5_000), None].map(|staleness_ms| {
+        let mut read = found(fixture.context_key, &[], 2);
+        read.quorum.staleness_ms = staleness_ms;
+        accepts(&mut sloppy_writes, &fixture, &call, Reply::Read(read))
+    });
+    assert_eq!(verdicts, [false, true, true]);
+}
+
+#[test]
+fn refused_put_must_not_be_stored() {
+    let (fixture, mut unstored) = (Fixture::new(3), unstored::Unstored::default());
+    let (call, outcome) = (fixture.call(put("v", WriteMode::Blind, None)), Err(ServerError::DiskFull));
+    let append = append_merge(&value("v"), &value("v"));
+    let observations = [
+        Observation::Received { call: &call, outcome: Some(&outcome) },
+        Observation::Appended { node: 0, append: &append, view: fixture.view(), is_new: true },
+    ];
+    assert_eq!(observations.map(|seen| unstored.observe(&fixture.model, Instant(20), &seen).is_ok()), [true, false]);
 }
 
 #[test]

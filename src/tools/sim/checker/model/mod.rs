@@ -30,6 +30,8 @@ pub(crate) struct Model {
     pub calls: BTreeMap<CallId, Call>,
     pub keys: BTreeMap<Key, KeyModel>,
     pub nodes: Vec<NodeModel>,
+    /// When a fault cut each link that is still cut, by its sender and receiver.
+    pub cuts: BTreeMap<(NodeIndex, NodeIndex), Instant>,
     pub disk_lost_at: Instant,
     /// When a node was last removed, or switched to another layout or to another step of a layout change.
     pub changed_at: Instant,
@@ -190,6 +192,7 @@ impl Model {
             calls: BTreeMap::new(),
             keys: BTreeMap::new(),
             nodes: Vec::new(),
+            cuts: BTreeMap::new(),
             disk_lost_at: Instant(0),
             changed_at: Instant(0),
             layouts: BTreeMap::new(),

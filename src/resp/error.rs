@@ -119,7 +119,9 @@ impl Error {
     #[inline]
     pub fn in_pipeline_with_writes(reply: &[u8]) -> Option<Error> {
         let cause = String::from_utf8_lossy(reply.strip_prefix(b"-TRYAGAIN ")?.trim_ascii_end());
-        Some(Error::new(format!("UNCERTAIN the command failed, but writes in its pipeline may have taken effect: {cause}")))
+        Some(Error::new(format!(
+            "UNCERTAIN the command failed, but writes in its pipeline may have taken effect: {cause}"
+        )))
     }
 
     /// Returns the error in an encoded reply, if it reports a limit or an outage that is specific to sloop.

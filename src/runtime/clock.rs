@@ -21,7 +21,9 @@ impl Clock {
     }
 
     pub fn instant(&self) -> Instant {
-        Instant(u64::try_from(time_since_boot().saturating_sub(self.started).as_micros()).expect("584 thousand years fit"))
+        Instant(
+            u64::try_from(time_since_boot().saturating_sub(self.started).as_micros()).expect("584 thousand years fit"),
+        )
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is where time comes from")]

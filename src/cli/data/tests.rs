@@ -158,7 +158,10 @@ async fn verbose_get_reports_replicas_and_staleness() {
     shell.put(&["a", "1"]).await.unwrap();
     let result = shell.get(&["a", "--verbose"]).await.unwrap();
     let name = &shell.client.info().await.unwrap().name;
-    assert_eq!(result.notes, [format!("{name} responded (1 of 1 replicas, R 1): includes every write that W replicas have acknowledged")]);
+    assert_eq!(
+        result.notes,
+        [format!("{name} responded (1 of 1 replicas, R 1): includes every write that W replicas have acknowledged")]
+    );
 }
 
 #[tokio::test]

@@ -72,7 +72,13 @@ impl Arrival {
     #[inline]
     pub fn fresh(now: Instant, timeout: Duration) -> Arrival {
         let sent = SentAt::before(now, Duration::ZERO);
-        Arrival { first_sent: sent, sent, deadline: now + timeout, can_fail_over: true, returns_after: Instant(u64::MAX) }
+        Arrival {
+            first_sent: sent,
+            sent,
+            deadline: now + timeout,
+            can_fail_over: true,
+            returns_after: Instant(u64::MAX),
+        }
     }
 
     /// Returns the arrival of a peer request with a timeout of `timeout_ms`. A forwarded client request carries its own

@@ -477,7 +477,10 @@ impl Shard {
         mut request: PeerRequest,
         store: &mut impl LocalStore,
     ) {
-        if !matches!(request, PeerRequest::Gc(_) | PeerRequest::Ping(_) | PeerRequest::CountHints { .. } | PeerRequest::Changes(..)) {
+        if !matches!(
+            request,
+            PeerRequest::Gc(_) | PeerRequest::Ping(_) | PeerRequest::CountHints { .. } | PeerRequest::Changes(..)
+        ) {
             self.gc.pace.on_request();
         }
         if request.is_read() || request.is_write() {

@@ -51,7 +51,8 @@ impl SloppyWrites {
 
     /// Lets the next call of [`SloppyWrites::take_due`] return the cores of a node that has just connected.
     pub(crate) fn on_connected(&mut self, node: NodeId) {
-        for (_, fallback) in self.fallbacks.iter_mut().filter(|(core, fallback)| core.0 == node && !fallback.is_awaited) {
+        for (_, fallback) in self.fallbacks.iter_mut().filter(|(core, fallback)| core.0 == node && !fallback.is_awaited)
+        {
             fallback.asked_at = None;
         }
     }

@@ -107,7 +107,9 @@ impl Rpcs {
     /// Returns the number of RPCs in flight. Comparisons and probes are excluded, because they are periodic.
     pub(crate) fn in_flight(&self) -> usize {
         self.pending
-            .keys_where(|request| !matches!(request.purpose, RpcPurpose::Compare(_) | RpcPurpose::LagProbe(_) | RpcPurpose::HintPoll(_)))
+            .keys_where(|request| {
+                !matches!(request.purpose, RpcPurpose::Compare(_) | RpcPurpose::LagProbe(_) | RpcPurpose::HintPoll(_))
+            })
             .len()
     }
 }

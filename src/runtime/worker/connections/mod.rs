@@ -153,7 +153,9 @@ impl Connections {
             connection.reauthenticate(&authenticator).map_err(std::io::Error::other)?;
             self.poller.add(connection.socket(), connection.token)?;
             // The front-end thread may also have stalled on its own.
-            connection.on_stall(self.resumed_at.map_or(MIN_STALL, |at| now.since(at).saturating_sub(INPUT_AGE_ERROR).min(MIN_STALL)));
+            connection.on_stall(
+                self.resumed_at.map_or(MIN_STALL, |at| now.since(at).saturating_sub(INPUT_AGE_ERROR).min(MIN_STALL)),
+            );
             connection.schedule();
             Ok(connection)
         });

@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use rustix::net::sockopt::set_socket_send_buffer_size;
@@ -10,9 +11,11 @@ use sloop_replication::pause::MIN_STALL;
 use sloop_wire::message::{ClientRequest, Put, Request, RequestOptions, WriteMode};
 use sloop_wire::types::{Key, Value};
 
+use super::cut_off::find_key;
 use super::test_cluster::TestCluster;
 use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually, sleep};
 use crate::redis::RedisClient;
+use crate::tls::{Certificates, as_strs};
 use crate::torture::raw::{client_handshake, frames};
 
 fn send(to: SocketAddr, bytes: impl AsRef<[u8]>) -> TcpStream {
@@ -52,12 +55,17 @@ fn read_until_closed(mut socket: TcpStream) -> String {
 
 /// Runs `action` while the node is paused, and resumes the node once that counts as a stall.
 fn during_stall<T>(node: &TestNode, action: impl FnOnce() -> T) -> T {
+    during_pause(node, MIN_STALL * 3 / 2, action)
+}
+
+/// Runs `action` while the node is paused, and resumes the node `after` that.
+fn during_pause<T>(node: &TestNode, after: Duration, action: impl FnOnce() -> T) -> T {
     node.signal(Signal::STOP);
     let process = procfs::process::Process::new(node.pid().cast_signed()).unwrap();
     let is_stopped = || process.tasks().unwrap().flatten().flat_map(|task| task.stat()).all(|stat| stat.state == 'T');
     eventually("the node is paused", is_stopped);
     let result = action();
-    sleep(MIN_STALL * 3 / 2);
+    sleep(after);
     node.signal(Signal::CONT);
     result
 }
@@ -73,7 +81,7 @@ fn writes_abandoned_during_a_pause_are_not_started() {
     // This is more than the node's socket buffer holds, so the hang-up arrives only after the pause.
     let large = "v".repeat(250_000);
 
-    let (hung_up, open, mut expired) = during_stall(&node, || {
+    let (hung_up, open, mut expired) = during_pause(&node, Duration::from_secs(1), || {
         let pipeline = redis_set("redis", "v").repeat(3);
         established.write_all(pipeline.as_bytes()).unwrap();
         let hung_up = [
@@ -105,6 +113,83 @@ fn writes_abandoned_during_a_pause_are_not_started() {
     assert!(node.metric("sloop_core_stalls_total") >= 1.0);
     client.check(&[("KEYS *", "[awaited]"), ("SET k v", "OK")]);
     assert_eq!(node.get("/kv/ordinary").status, 404);
+}
+
+fn plain_http_put(key: &str) -> String {
+    format!("PUT /kv/{key} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: 1\r\n\r\nv")
+}
+
+/// Sends a write and half-closes the connection, so that the node's reply shows when it has dealt with it.
+fn send_and_hang_up(to: SocketAddr, bytes: impl AsRef<[u8]>) -> TcpStream {
+    let socket = send(to, bytes);
+    socket.shutdown(Shutdown::Write).unwrap();
+    socket
+}
+
+#[test]
+fn writes_abandoned_at_the_very_end_of_a_short_stall_are_not_started() {
+    let (builder, certificates) = (NodeBuilder::new(), Certificates::new(&["n1"]));
+    let node = builder.start_with(&[&["--redis", "127.0.0.1:0"], &as_strs(&certificates.flags("n1"))[..]].concat());
+    let mut encrypted =
+        [(node.http, plain_http_put("tls")), (node.redis(), redis_set("tls", "v"))].map(|(to, write)| {
+            let mut stream = certificates.connect(to);
+            stream.conn.complete_io(&mut stream.sock).unwrap();
+            (stream, write)
+        });
+    let (hung_up, open) = during_pause(&node, Duration::ZERO, || {
+        sleep(MIN_STALL * 3 / 2);
+        for (stream, write) in &mut encrypted {
+            stream.write_all(write.as_bytes()).unwrap();
+            stream.conn.send_close_notify();
+            stream.flush().unwrap();
+            stream.sock.shutdown(Shutdown::Write).unwrap();
+        }
+        let hung_up = [
+            send_and_hang_up(node.http, plain_http_put("http")),
+            send_and_hang_up(node.addr, binary_put("binary", WriteMode::Blind, 60_000)),
+            send_and_hang_up(node.redis(), redis_set("redis", "v")),
+        ];
+        (hung_up, send(node.http, plain_http_put("awaited")))
+    });
+    for socket in hung_up.into_iter().chain(encrypted.map(|(stream, _)| stream.sock)).chain([open]) {
+        read_until_closed(socket);
+    }
+    let keys = ["tls", "=db0/tls", "http", "binary", "=db0/redis", "awaited"];
+    assert_eq!(Vec::from_iter(keys.into_iter().filter(|key| !node.values(key).is_empty())), ["awaited"]);
+}
+
+#[test]
+fn write_of_a_closed_connection_runs_unless_the_node_has_stalled() {
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--redis", "127.0.0.1:0"]);
+    // A busy machine can stall the node at any time.
+    eventually("all three writes run", || {
+        drop(send(node.http, plain_http_put("http")));
+        drop(send(node.redis(), redis_set("redis", "v")));
+        read_until_closed(send_and_hang_up(node.addr, binary_put("binary", WriteMode::Blind, 60_000)));
+        ["http", "=db0/redis", "binary"].iter().all(|key| node.values(key) == ["v"])
+    });
+}
+
+#[test]
+fn forwarded_patch_is_dropped_if_its_client_hangs_up_while_the_coordinator_stalls() {
+    let cluster = TestCluster::new(2, &["--partitions", "16", "--replicas", "1"]);
+    let [abandoned, awaited] = ["a", "b"].map(|prefix| find_key(&cluster, prefix, |replicas| replicas == [1]));
+    let patch = |key: &str| {
+        let headers = "Host: localhost\r\nConnection: close\r\nContent-Type: application/json\r\nContent-Length: 15";
+        send(cluster.node(0).http, format!("PATCH /kv/{key} HTTP/1.1\r\n{headers}\r\n\r\n{{\"add\":{{\"n\":1}}}}"))
+    };
+    // The coordinator needs an earlier request to tell how long the next has been in transit.
+    cluster.node(0).delete(&format!("/kv/{abandoned}")).ok();
+    let sockets = during_pause(cluster.node(1), MIN_STALL * 3, || {
+        let sockets = [patch(&abandoned), patch(&awaited)];
+        eventually("both are forwarded", || cluster.node(0).metric("sloop_requests_in_flight") >= 2.0);
+        sockets[0].shutdown(Shutdown::Write).unwrap();
+        sockets
+    });
+    let replies = sockets.map(read_until_closed);
+    let statuses = [abandoned, awaited].map(|key| cluster.node(0).get(&format!("/kv/{key}")).status);
+    assert_eq!(statuses, [404, 200], "{replies:?}");
 }
 
 #[test]

@@ -14,6 +14,7 @@ mod connections;
 mod cores;
 mod corruption;
 mod counters;
+mod cut_off;
 mod dns;
 mod drain;
 mod expiry;

@@ -192,7 +192,7 @@ fn full_node_forwards_writes_and_rejects_hints() {
          > fill the disk of spare1
          > put k 2 at spare1
          > wait 3s
-         > put k 3 at spare2 -> nothing was written
+         > put k 3 at spare2 -> 1 of 2 required
          > fill the disk of spare2
          > put k 4 at spare2
          > wait 3s

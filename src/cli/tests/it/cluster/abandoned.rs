@@ -197,8 +197,11 @@ fn half_closed_bulk_load_continues_after_a_pause() {
     const WRITES: usize = 2_000;
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--redis", "127.0.0.1:0"]);
+    // A stall before the first reply would end the load, so the slow first write goes ahead of it.
+    let mut socket = send(node.redis(), redis_set("k", "v"));
+    socket.read_exact(&mut [0; 5]).unwrap();
     // Writes of one key run one after the other, so most are still waiting when the pause starts.
-    let mut socket = send(node.redis(), redis_set("k", "v").repeat(WRITES));
+    socket.write_all(redis_set("k", "v").repeat(WRITES).as_bytes()).unwrap();
     socket.shutdown(Shutdown::Write).unwrap();
     socket.read_exact(&mut [0; 5 * 100]).unwrap();
     during_stall(&node, || ());

@@ -152,7 +152,7 @@ impl Steps {
     pub(super) fn push_request(&mut self, request: Request, target: Target) {
         let (key_hash, bytes) = (request.key().map(Key::ring_hash), request_bytes(&request) + target.bytes());
         self.held_bytes += bytes;
-        self.writes += usize::from(request.is_write());
+        self.writes += usize::from(changes_key(&request));
         self.pipeline
             .push((Step::Request { request, target, started_at: None, outcome: None }, bytes, self.command), key_hash);
     }
@@ -257,7 +257,8 @@ impl Steps {
             self.backoff_until = now + if is_shed { RETRY_AFTER.max(age / 2) } else { RETRY_AFTER };
             return self.pipeline.retry(position);
         }
-        self.writes -= usize::from(request.is_write() && result.as_ref().is_err_and(|error| !error.may_have_written()));
+        self.writes -=
+            usize::from(changes_key(request) && result.as_ref().is_err_and(|error| !error.may_have_written()));
         *outcome = Some(result);
         *bytes += result_bytes;
         self.held_bytes += result_bytes;
@@ -408,6 +409,11 @@ impl Steps {
         self.pipeline.shrink_to(IDLE_STEPS.max(2 * self.pipeline.len()));
         self.gathers.shrink_to(IDLE_STEPS);
     }
+}
+
+/// Returns whether a request may change its key, which a WATCH does not.
+fn changes_key(request: &Request) -> bool {
+    request.parts().iter().any(Request::is_write)
 }
 
 fn writes_and_returns_value(request: &Request) -> bool {

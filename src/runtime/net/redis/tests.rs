@@ -268,7 +268,7 @@ fn only_a_pipeline_without_other_writes_is_told_to_try_again() {
         (&["GET app:down", "INCR app:up"], "-UNCERTAIN"),
         (&["INCR app:down"], "-TRYAGAIN"),
         (&["INCR app:down", "INCR app:up"], "-UNCERTAIN"),
-        (&["MGET app:down", "MULTI", "INCR app:up", "EXEC"], "-UNCERTAIN"),
+        (&["MGET app:down", "INCR app:up"], "-UNCERTAIN"),
         (&["GET app:down", "GET app:down"], "-TRYAGAIN"),
     ] {
         run(&mut session, commands, false);

@@ -205,6 +205,11 @@ impl Forward {
         if error.is_some() {
             self.last_error = error;
         }
+        // While another replica may still respond, the timer decides when to settle for a fallback.
+        let is_fallback = |next: &NodeId| !cx.state.view.layout.is_replica(*next, self.partition);
+        if self.in_flight > 0 && self.candidates.front().is_some_and(is_fallback) {
+            return Progress::Pending;
+        }
         self.send_to_next(cx)
     }
 

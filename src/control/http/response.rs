@@ -297,7 +297,7 @@ pub(super) async fn get_json(node: &NodeContext, result: ReadResult, permit: Opt
     let vector_clock = vector_clock(node, &result.context)?;
     let context = result.context.clone();
     let quorum = result.quorum;
-    let tag = entity_tag(&context, result.siblings.len(), Representation::Json);
+    let tag = entity_tag(&context, unexpired_parts(&result), Representation::Json);
     let encode = move || encode_json(&GetResponse::of(&result, vector_clock));
     let mut response = large_json(bytes, permit, encode).await;
     insert_headers(response.headers_mut(), &context, quorum);
@@ -463,6 +463,12 @@ fn not_found(result: &ReadResult) -> Result {
     let mut response = absent(&AbsentResponse::of(result));
     insert_headers(response.headers_mut(), &result.context, result.quorum);
     Ok(response)
+}
+
+/// Returns a number that changes when a sibling or a part of a count expires.
+fn unexpired_parts(result: &ReadResult) -> usize {
+    let counts = result.siblings.iter().filter_map(Sibling::count);
+    counts.fold(result.siblings.len(), |hash, count| hash.wrapping_mul(1_000_003).wrapping_add(count as usize))
 }
 
 fn insert_headers(headers: &mut HeaderMap, context: &[u8], quorum: QuorumReport) {

@@ -7,7 +7,7 @@
 //! count u32, and for each: operation u64, logical_time u64     replaced operations
 //! count u32, and for each: operation u64, is_retry u8          operations of the visible versions
 //! count u32, and for each: actor u64, counter u64              awaited dots, from format 2 on
-//! removals, as in a version (encoding.rs)                      only in format 3; format 4 had no room for them
+//! removals (encoding.rs), last write varint                    only in format 3; format 4 had no room for them
 //! mac u64
 //! ```
 //! Numbers are little-endian. A write merges its context into the stored history, so a client must not be able to
@@ -20,10 +20,10 @@ use std::hash::Hasher;
 
 use bytes::{Buf, BufMut, Bytes};
 use siphasher::sip::SipHasher13;
-use sloop_wire::codec::Reader;
+use sloop_wire::codec::{Reader, put_varint};
 use sloop_wire::limits::{MAX_CLOCK_ENTRIES, MAX_CONTEXT_BYTES, MAX_SIBLINGS};
 use sloop_wire::message::ContextError;
-use sloop_wire::types::{ActorId, Dot, Key};
+use sloop_wire::types::{ActorId, Dot, Key, WallTime};
 use smallvec::{SmallVec, smallvec};
 
 use super::encoding::{get_removals, put_removals};
@@ -111,12 +111,14 @@ pub struct Context {
     /// What a write with the context leaves in place of the sums and the TTL that were read. `None` if that did not fit
     /// into the token, which then serves only for reads.
     pub(super) removals: Option<Removals>,
+    /// The latest timestamp of the versions that were read, if there are removals.
+    pub(super) last_write: WallTime,
 }
 
 impl Default for Context {
     fn default() -> Context {
         let (history, visible, removals) = (CausalHistory::default(), SmallVec::new(), Some(Removals::default()));
-        Context { history, logical_time: 0, visible, awaited: Vec::new(), removals }
+        Context { history, logical_time: 0, visible, awaited: Vec::new(), removals, last_write: WallTime(0) }
     }
 }
 
@@ -179,14 +181,14 @@ impl Context {
         duplicates: impl IntoIterator<Item = Dot>,
     ) -> Context {
         let duplicates: Vec<Dot> = duplicates.into_iter().collect();
-        let removals = self.removals.take();
+        let (removals, last_write) = (self.removals.take(), self.last_write);
         let mut history = self.into_history(logical_time);
         for duplicate in &duplicates {
             history.insert(DotRange::single(*duplicate));
         }
         let history = fit_in_token(&history, duplicates).into_owned();
         let visible = smallvec![VisibleOperation { operation, is_retry: true }];
-        Context { history, logical_time, visible, awaited: Vec::new(), removals }
+        Context { history, logical_time, visible, awaited: Vec::new(), removals, last_write }
     }
 
     /// Makes reads wait for the last dot of each actor that `versions` has replaced. These stand in for a replaced
@@ -211,6 +213,7 @@ impl Context {
             Some(removals) if !removals.is_empty() => {
                 encoded.reserve(16 + 8 * removals.floors().len());
                 put_removals(&mut encoded, removals);
+                put_varint(&mut encoded, self.last_write.0);
                 Some(encode(Extension::Some(FORMAT_WITH_REMOVALS, &self.awaited, &encoded)))
             }
             Some(_) if self.awaited.is_empty() => return encode(Extension::None),
@@ -367,17 +370,19 @@ fn get_entries(input: &mut &[u8], format: u8) -> Option<Context> {
     if awaited.iter().any(|dot| dot.counter == 0) {
         return None;
     }
+    let mut last_write = WallTime(0);
     let removals = match format {
         FORMAT_WITH_REMOVALS => {
             let mut from = Reader::new(input);
             let removals = get_removals(&mut from).ok()?;
+            last_write = WallTime(from.varint("last write").ok()?);
             input.advance(input.len() - from.remaining());
             Some(removals)
         }
         FORMAT_FOR_READS => None,
         _ => Some(Removals::default()),
     };
-    Some(Context { history, logical_time, visible, awaited, removals })
+    Some(Context { history, logical_time, visible, awaited, removals, last_write })
 }
 
 /// Reads a count followed by that many entries of `bytes` bytes each. Returns `None` if the count exceeds `max` or the

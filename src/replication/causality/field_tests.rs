@@ -10,6 +10,9 @@ use super::encoding::{decode_versions, encode_versions};
 use super::{Context, ContextKey, PatchWrite, Removals, Supersedes, Version, VersionSet, Write, WriteEnvironment};
 use crate::ids::ClusterVersion;
 
+/// The grace period of puts and deletes.
+const GRACE: u64 = 100_000;
+
 struct Replica {
     versions: VersionSet,
     last_dot: Dot,
@@ -93,7 +96,8 @@ impl Replica {
     fn write(&mut self, now: u64, value: Option<&'static str>, supersedes: Supersedes, expires_at: Option<u64>) {
         let write = Write::for_test(value.map(|value| Value::new(value).unwrap()), supersedes);
         let write = Write { written_at: WallTime(now), expires_at: expires_at.map(WallTime), ..write };
-        let environment = WriteEnvironment { version: self.version, ..WriteEnvironment::for_test(WallTime(now)) };
+        let (version, gc_before) = (self.version, WallTime(now.saturating_sub(GRACE)));
+        let environment = WriteEnvironment { version, gc_before, ..WriteEnvironment::for_test(WallTime(now)) };
         let replaced = self.versions.replace(self.next_dot(), write, &environment).unwrap();
         self.last_dot = replaced.last;
         self.versions = replaced.created.versions;
@@ -515,4 +519,48 @@ fn carts_that_expire_and_are_deleted_leave_little_behind() {
         a.write(time + 10, None, a.context(), None);
     }
     assert!(a.versions.bytes() < 250, "{:?}", a.versions);
+}
+
+#[test]
+fn expired_field_stays_hidden_after_the_grace_period() {
+    let [mut a] = replicas();
+    a.patch(10, "apples=2 until:50");
+    let context = a.context();
+    a.patch(11, "pears=1");
+    a.write(12, Some("v"), context, None);
+    a.write(2 * GRACE, Some("w"), Supersedes::Nothing, None);
+    assert_eq!(a.get(2 * GRACE), "=v =w");
+}
+
+#[test]
+fn old_context_does_not_give_its_ttl_to_a_later_cart() {
+    let end = 10 * GRACE;
+    let [mut a, mut b, mut fallback] = replicas();
+    b.patch(10, &format!("apples=2 until:{end}"));
+    let context = b.context();
+    // The cart has been deleted and collected.
+    a.patch(2 * GRACE, "plums=1");
+    a.write(2 * GRACE, None, context.clone(), None);
+    assert_eq!(a.get(end), "plums=1");
+
+    b.patch(11, "forever");
+    b.write(12, None, Supersedes::All, None);
+    b.patch(13, "pears=1");
+    fallback.write(14, None, context, None);
+    sync(&mut b, &mut fallback);
+    assert_eq!(b.get(end), "pears=1");
+}
+
+#[test]
+fn field_keeps_a_ttl_that_an_earlier_delete_has_missed() {
+    let [mut a, mut b] = replicas();
+    a.patch(10, "apples=2 until:50");
+    sync(&mut a, &mut b);
+    a.patch(11, "until:90");
+    let context = a.context();
+    b.write(12, None, Supersedes::All, None);
+    sync(&mut a, &mut b);
+    a.patch(13, "pears=1");
+    a.write(14, None, context, None);
+    assert_eq!([a.get(89), a.get(90)], ["pears=1", ""]);
 }

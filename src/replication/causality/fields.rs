@@ -163,9 +163,11 @@ impl VersionSet {
         }
 
         let mut dot = first;
+        let mut may_grow = false;
         let mut has_new_counter = false;
         for (name, mut target) in targets.into_iter().filter(|(_, target)| *target.change != FieldChange::Remove) {
             let is_counter = !matches!(target.change, FieldChange::Set(_));
+            may_grow |= target.own_sum.is_none();
             has_new_counter |= is_counter && target.count.is_empty() && target.counter.is_empty();
             let (value, sum) = target.new_value(dot, cluster_version)?;
             // An add never has a TTL of its own.
@@ -180,7 +182,6 @@ impl VersionSet {
             versions.push(Version { dot, value: Some(value), written_at: target.written_at, logical_time: 0, extras });
             dot.counter += 1;
         }
-        let may_grow = dot != first;
         let forgotten = resets::forgettable(versions.iter(), &environment);
         if !forgotten.is_empty() {
             versions.retain(|version| !version.belongs_to(&forgotten));

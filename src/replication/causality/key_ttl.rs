@@ -31,7 +31,7 @@ impl KeyTtl {
 pub struct RemovedTtl {
     /// The lifetime applies to the fields with a lower logical time. This is the start of the next generation.
     pub before: u64,
-    /// The lifetime, which has an end.
+    /// The lifetime.
     pub lifetime: KeyTtl,
 }
 
@@ -147,11 +147,11 @@ pub(super) fn generation_of(logical_time: u64) -> u64 {
 pub(super) fn removed<'a>(versions: impl IntoIterator<Item = &'a Version>, logical_time: u64) -> Vec<RemovedTtl> {
     let before = generation_of(logical_time).saturating_add(GENERATION);
     let lifetimes = joined(versions.into_iter().filter_map(Version::key_ttl));
-    let ending = lifetimes.into_iter().filter(|lifetime| lifetime.until != KeyTtl::NEVER);
-    ending.map(|lifetime| RemovedTtl { before, lifetime }).collect()
+    lifetimes.into_iter().map(|lifetime| RemovedTtl { before, lifetime }).collect()
 }
 
-/// Drops the removed TTLs that have been renewed, have outlived the grace period, or whose fields a later one expires.
+/// Drops the removed TTLs that have been renewed, whose fields a later one expires, or that have no fields left after
+/// the grace period.
 pub(super) fn retain_needed(ttls: &mut Vec<RemovedTtl>, versions: &[Version], environment: &WriteEnvironment) {
     if ttls.is_empty() {
         return;
@@ -160,7 +160,10 @@ pub(super) fn retain_needed(ttls: &mut Vec<RemovedTtl>, versions: &[Version], en
     let last_ended = ttls.iter().copied().rfind(|ttl| ttl.lifetime.until <= environment.expired_by);
     ttls.retain(|ttl| {
         let is_covered = |last: RemovedTtl| ttl.before <= last.before && ttl.lifetime.until < last.lifetime.until;
-        ttl.lifetime.until > environment.gc_before
+        let hides = |version: &Version| {
+            !version.is_tombstone() && version.logical_time < ttl.before && version.is_field_before(ttl.lifetime.until)
+        };
+        (ttl.lifetime.until > environment.gc_before || versions.iter().any(hides))
             && !ttl.is_renewed_by(&lifetimes)
             && !last_ended.is_some_and(is_covered)
     });

@@ -118,7 +118,7 @@ impl Removals {
     }
 
     #[inline]
-    pub(super) fn floor_of(&self, sum: SumId) -> Option<&CounterFloor> {
+    pub(crate) fn floor_of(&self, sum: SumId) -> Option<&CounterFloor> {
         Some(&self.floors[self.floors.binary_search_by_key(&sum, CounterFloor::id).ok()?])
     }
 
@@ -170,8 +170,9 @@ impl VersionSet {
     /// Returns whether a put or delete has to be created with [`VersionSet::replace`].
     #[inline]
     pub fn leaves_removals(&self, supersedes: &Supersedes) -> bool {
+        let has_removals = |context: &Context| context.removals.as_ref().is_none_or(|seen| !seen.is_empty());
         self.versions.iter().any(|version| version.field().is_some())
-            || matches!(supersedes, Supersedes::Seen(context) if context.removals.as_ref().is_none_or(|seen| !seen.is_empty()))
+            || matches!(supersedes, Supersedes::Seen(context) if has_removals(context))
     }
 
     /// Works like [`VersionSet::create`], but also leaves the [`Removals`] of what the write replaces. The versions get
@@ -181,27 +182,32 @@ impl VersionSet {
     /// As [`VersionSet::create`], and [`ContextError::TooManyCounters`].
     pub fn replace(&self, first: Dot, write: Write, environment: &WriteEnvironment) -> Result<Replaced, ServerError> {
         let written_at = write.written_at;
-        let (mut seen, ttls) = match &write.supersedes {
-            Supersedes::All => (Removals::replacing(self), None),
-            Supersedes::Nothing | Supersedes::NothingInRestore => (Removals::default(), None),
+        let (mut seen, last_write) = match &write.supersedes {
+            Supersedes::All => (Removals::replacing(self), written_at),
+            Supersedes::Nothing | Supersedes::NothingInRestore => (Removals::default(), written_at),
             Supersedes::Seen(context) => {
-                // A coordinator that has seen as much as the writer also knows whether its TTL has been replaced since.
-                let is_covered = |version: &&Version| context.history.covers(version.dot);
-                let ttls = (self.history.covers_all(&context.history))
-                    .then(|| key_ttl::removed(self.versions.iter().filter(is_covered), context.logical_time));
-                (context.removals.clone().ok_or(ContextError::TooManyCounters)?, ttls)
+                (context.removals.clone().ok_or(ContextError::TooManyCounters)?, context.last_write)
             }
         };
-        let ttls = if environment.version >= ClusterVersion::FIFTH {
-            ttls.unwrap_or_else(|| seen.ttls.clone())
-        } else {
+        if environment.version < ClusterVersion::FIFTH {
             seen.ttls.clear();
-            Vec::new()
+        }
+        let ttls = match &write.supersedes {
+            // The writer's TTL may have been replaced since, which a coordinator knows if it has seen as much. After the
+            // grace period, the key may even have been collected and started again.
+            Supersedes::Seen(context)
+                if environment.version >= ClusterVersion::FIFTH
+                    && (self.history.covers_all(&context.history) || last_write <= environment.gc_before) =>
+            {
+                let covered = self.versions.iter().filter(|version| context.history.covers(version.dot));
+                key_ttl::removed(covered, self.logical_time())
+            }
+            _ => seen.ttls.clone(),
         };
         let (dot, mut created) = self.create_and_reset(first, write, environment)?;
         let delta = created.delta();
         let mut removals = Removals::stored_in(&self.versions).with(seen.floors.iter().copied(), &ttls);
-        let context = Context { removals: Some(seen), ..delta.context_without_removals() };
+        let context = Context { removals: Some(seen), last_write, ..delta.context_without_removals() };
         if removals.is_empty() {
             return Ok(Replaced { created, dot, last: dot, context });
         }

@@ -1,5 +1,6 @@
 //! The version set of a key, and how the version sets of two replicas are merged.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use bytes::Bytes;
@@ -141,7 +142,14 @@ impl VersionSet {
 
     /// Returns the context of a client that has read all versions.
     pub fn context(&self) -> Context {
-        Context { removals: Some(Removals::replacing(self)), ..self.context_without_removals() }
+        let removals = Removals::replacing(self);
+        let timestamps = self.versions.iter().map(|version| version.written_at);
+        let last_write = if removals.is_empty() { None } else { timestamps.max() };
+        Context {
+            removals: Some(removals),
+            last_write: last_write.unwrap_or_default(),
+            ..self.context_without_removals()
+        }
     }
 
     pub(super) fn context_without_removals(&self) -> Context {
@@ -161,12 +169,13 @@ impl VersionSet {
     pub fn context_token(&self, context_key: ContextKey, key: &Key, version: ClusterVersion) -> Bytes {
         let history = fit_in_token(&self.history, self.versions.iter().map(|version| version.dot));
         if self.versions.iter().any(|version| version.marker().is_some()) {
-            let mut removals = Removals::replacing(self);
-            if version < ClusterVersion::FIFTH {
+            let mut context = self.context();
+            if let Cow::Owned(truncated) = history {
+                context.history = truncated;
+            }
+            if let Some(removals) = context.removals.as_mut().filter(|_| version < ClusterVersion::FIFTH) {
                 removals.ttls.clear();
             }
-            let (history, logical_time, visible) = (history.into_owned(), self.logical_time(), self.operations());
-            let context = Context { history, logical_time, visible, awaited: Vec::new(), removals: Some(removals) };
             return context.encode(context_key, key);
         }
         encode_token(context_key, key, &history, self.logical_time(), &self.operations(), Extension::None)

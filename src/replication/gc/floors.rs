@@ -43,8 +43,15 @@ impl Settlement {
 
     /// Compares the digests with the key's newest versions. Returns `None` if those have to be loaded first.
     pub(super) fn start(&mut self, state: &mut ShardState, partition: Partition, round: u32) -> Option<PeerResponse> {
-        if let Some(Cached::Hit(newest)) = state.busy_versions(&self.key) {
-            return Some(self.compare(newest.as_deref()));
+        // A merge from before the fence may still be waiting for the store.
+        let is_waiting = |pending: &_| matches!(pending, PendingResponse::Load(request) if *request.key() == self.key);
+        if !state.pending_responses.matching(is_waiting).is_empty() {
+            return Some(self.compare(None));
+        }
+        match state.busy_versions(&self.key) {
+            Some(Cached::Hit(newest)) => return Some(self.compare(newest.as_deref())),
+            Some(Cached::Miss) => return Some(self.compare(None)),
+            None => {}
         }
         if let Some(reply_to) = self.reply_to {
             state.pending_responses.insert(reply_to, PendingResponse::Gc);

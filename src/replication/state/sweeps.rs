@@ -1,6 +1,6 @@
 //! The keys whose floors need a sweep, and what sweeps have proven; `gc/floors.rs` explains the protocol.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sloop_wire::ring::Partition;
@@ -19,8 +19,8 @@ pub(crate) struct Sweeps {
     min_floors: usize,
     /// For each partition that this shard leads, the key with the most floors.
     pub(crate) wanted: BTreeMap<Partition, WantedSweep>,
-    /// The sums that the last sweeps have proven to be closed, oldest first.
-    closed: VecDeque<(Key, Vec<SumId>)>,
+    /// The sums that sweeps have proven to be closed, until a write has forgotten their floors.
+    closed: BTreeMap<Key, Vec<SumId>>,
 }
 
 /// A key that has many floors.
@@ -34,20 +34,22 @@ pub(crate) struct WantedSweep {
 
 impl Sweeps {
     pub(crate) fn new(min_floors: usize) -> Sweeps {
-        Sweeps { min_floors, wanted: BTreeMap::new(), closed: VecDeque::new() }
+        Sweeps { min_floors, wanted: BTreeMap::new(), closed: BTreeMap::new() }
     }
 
     /// Returns the sums of a key whose floors a write may forget, sorted.
     pub(crate) fn closed_sums(&self, key: &Key) -> &[SumId] {
-        self.closed.iter().find(|(other, _)| other == key).map_or(&[], |(_, sums)| sums)
+        self.closed.get(key).map_or(&[], Vec::as_slice)
     }
 
     pub(crate) fn on_closed(&mut self, key: Key, sums: Vec<SumId>) {
-        self.closed.retain(|(other, _)| *other != key);
-        if self.closed.len() == MAX_SWEPT_KEYS {
-            self.closed.pop_front();
+        // The keys that are closest to their limit can least afford to wait for another sweep.
+        if self.closed.len() == MAX_SWEPT_KEYS
+            && let Some(smallest) = self.closed.iter().min_by_key(|(_, sums)| sums.len()).map(|(key, _)| key.clone())
+        {
+            self.closed.remove(&smallest);
         }
-        self.closed.push_back((key, sums));
+        self.closed.insert(key, sums);
     }
 }
 
@@ -61,7 +63,11 @@ impl ShardState {
     }
 
     fn plan_sweep(&mut self, key: &Key, versions: &VersionSet) {
-        let floors = Removals::stored_in(versions.as_slice()).floors().len();
+        let removals = Removals::stored_in(versions.as_slice());
+        if self.sweeps.closed.get(key).is_some_and(|sums| sums.iter().all(|sum| removals.floor_of(*sum).is_none())) {
+            self.sweeps.closed.remove(key);
+        }
+        let floors = removals.floors().len();
         if floors < self.sweeps.min_floors {
             return;
         }

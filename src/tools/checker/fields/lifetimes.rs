@@ -162,11 +162,12 @@ impl<'a> Lifetimes<'a> {
         let current = started.iter().filter(|lifetime| lifetime.settled_at >= last.operation.start);
         let earliest_end = current.map(|lifetime| lifetime.expiry.0).min()?;
         // A put or delete leaves the lifetime to the other fields, except those that may have been written after it.
-        let is_over = started.iter().all(|other| {
-            other.expiry.1 < read.start || (other.expiry.1 == Timestamp::NEVER && self.must_replace(last, other))
-        });
         let is_before = |write: &&&Write<'_>| last.ran_on_replica() && write.precedes(last.operation, self.timeline);
         let overwritten_at = self.overwrites.iter().find(|write| !is_before(write)).map(|write| write.operation.start);
+        let is_over = started.iter().all(|other| {
+            let is_undone_clear = other.expiry.1 == Timestamp::NEVER && self.must_replace(last, other);
+            other.expiry.1 < read.start || (is_undone_clear && overwritten_at.is_none())
+        });
         let forgotten_at = earliest_end + self.timeline.tombstone_grace - self.timeline.clock_error;
         let is_covered = |write: &Write<'_>| {
             let is_left_to_it = is_over

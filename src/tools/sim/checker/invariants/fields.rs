@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use sloop_replication::causality::{CounterFloor, Removals, Version, VersionSet};
+use sloop_replication::causality::{CausalHistory, CounterFloor, Removals, Version, VersionSet};
 use sloop_replication::ids::Lsn;
 use sloop_replication::io::{Append, Mutation};
 use sloop_wire::types::{ActorId, Dot, Key};
@@ -18,8 +18,8 @@ pub(super) struct Fields {
     /// The appends of coordinators that are not durable yet, each with whether the node knew the time.
     appends: BTreeMap<(NodeIndex, Key, Lsn), bool>,
     /// For each sum, by key, actor and start, the versions that writes have removed: the counter of each one's dot, and
-    /// the last dot of that write.
-    removed: BTreeMap<(Key, ActorId, u64), Vec<(u64, Dot)>>,
+    /// the key's history after that write.
+    removed: BTreeMap<(Key, ActorId, u64), Vec<(u64, CausalHistory)>>,
 }
 
 impl Invariant for Fields {
@@ -47,7 +47,6 @@ impl Invariant for Fields {
 
 impl Fields {
     fn record_removed(&mut self, key: &Key, before: &VersionSet, after: &VersionSet) {
-        let Some(last) = created(before, after).next_back() else { return };
         let is_same_sum =
             |left: &CounterFloor, right: CounterFloor| (left.actor, left.start) == (right.actor, right.start);
         for floor in before.as_slice().iter().filter_map(Version::floor) {
@@ -55,7 +54,7 @@ impl Fields {
                 self.removed
                     .entry((key.clone(), floor.actor, floor.start))
                     .or_default()
-                    .push((floor.through, last.dot));
+                    .push((floor.through, after.history().clone()));
             }
         }
     }
@@ -64,10 +63,10 @@ impl Fields {
         let removals = Removals::stored_in(versions.as_slice());
         for CounterFloor { actor, start, .. } in versions.as_slice().iter().filter_map(Version::floor) {
             let floor = removals.floors().iter().find(|floor| (floor.actor, floor.start) == (actor, start));
-            for &(counter, by) in self.removed.get(&(key.clone(), actor, start)).into_iter().flatten() {
-                if versions.history().covers(by) && floor.is_none_or(|floor| floor.through < counter) {
-                    let removed = Dot { actor, counter };
-                    return fail_on_key(key, format!("n{node} counts {removed}, which {by} has removed: {versions:?}"));
+            for (counter, by) in self.removed.get(&(key.clone(), actor, start)).into_iter().flatten() {
+                if versions.history().covers_all(by) && floor.is_none_or(|floor| floor.through < *counter) {
+                    let removed = Dot { actor, counter: *counter };
+                    return fail_on_key(key, format!("n{node} counts {removed}, which was removed: {versions:?}"));
                 }
             }
         }

@@ -114,8 +114,8 @@ impl Error {
         Error::new(format!("UNCERTAIN the transaction failed, but some of its keys may have been written: {cause}"))
     }
 
-    /// Returns what replaces an encoded `TRYAGAIN` reply in a pipeline whose other commands may write, or `None` for any
-    /// other reply. On `TRYAGAIN`, go-redis would send the whole pipeline again.
+    /// Returns what replaces an encoded `TRYAGAIN` reply in a pipeline whose other commands may write, or `None` for
+    /// any other reply. On `TRYAGAIN`, go-redis would send the whole pipeline again.
     #[inline]
     pub fn in_pipeline_with_writes(reply: &[u8]) -> Option<Error> {
         let cause = String::from_utf8_lossy(reply.strip_prefix(b"-TRYAGAIN ")?.trim_ascii_end());

@@ -1,5 +1,6 @@
 //! The value of a counter before cluster version 5, which has an entry for each actor that has added to it. Converting
-//! it would race with removes, so it stays until it is removed, and its count is added to that of the [sums](super::sums).
+//! it would race with removes, so it stays until it is removed, and its count is added to that of the
+//! [sums](super::sums).
 //!
 //! ```text
 //! counter = 4 u8, entries in order (actor u64, start u64, clock u64, sum i64)

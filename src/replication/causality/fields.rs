@@ -217,7 +217,8 @@ impl VersionSet {
         Ok(AppliedPatch { receipt: dot, replicas_read, versions: after })
     }
 
-    /// Resets the counters from before cluster version 5 as of `expired_at`, by markers with the timestamp `written_at`.
+    /// Resets the counters from before cluster version 5 as of `expired_at`, by markers with the timestamp
+    /// `written_at`.
     fn with_expired_counters_reset(
         &self,
         expired_at: WallTime,

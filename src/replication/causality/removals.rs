@@ -193,8 +193,8 @@ impl VersionSet {
             seen.ttls.clear();
         }
         let ttls = match &write.supersedes {
-            // The writer's TTL may have been replaced since, which a coordinator knows if it has seen as much. After the
-            // grace period, the key may even have been collected and started again.
+            // The writer's TTL may have been replaced since, which a coordinator knows if it has seen as much. After
+            // the grace period, the key may even have been collected and started again.
             Supersedes::Seen(context)
                 if environment.version >= ClusterVersion::FIFTH
                     && (self.history.covers_all(&context.history) || last_write <= environment.gc_before) =>

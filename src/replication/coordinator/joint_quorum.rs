@@ -280,7 +280,8 @@ impl JointQuorum {
     }
 }
 
-/// Returns whether a write reaches its quorum in every layout if this node and the other holders that `will_store` it do.
+/// Returns whether a write reaches its quorum in every layout if this node and the other holders that `will_store` it
+/// do.
 pub(super) fn can_form_quorum(view: &View, spec: &WriteSpec, will_store: impl Fn(NodeId) -> bool) -> bool {
     let WriteSpec { partition, requested_quorum, strict, .. } = *spec;
     let fallbacks = || {

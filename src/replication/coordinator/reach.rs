@@ -1,5 +1,5 @@
-//! Keeps a node from storing a write that it cannot get acknowledged. Such a write would fail, and still spread once the
-//! node is reachable again, over whatever its client has written since.
+//! Keeps a node from storing a write that it cannot get acknowledged. Such a write would fail, and still spread once
+//! the node is reachable again, over whatever its client has written since.
 //!
 //! A version is created only if enough nodes for its quorum are known to respond. Healthy replicas count as such, so
 //! this costs no message unless some are late. A fallback gets so few requests that it still looks healthy to a node

@@ -630,7 +630,8 @@ impl Read {
         self.settled_since.is_some_and(|since| since <= proven_at)
     }
 
-    /// Returns the staleness bound for the writes that replicas have acknowledged, rounded up, or `None` if there is no proven bound.
+    /// Returns the staleness bound for the writes that replicas have acknowledged, rounded up, or `None` if there is no
+    /// proven bound.
     fn staleness_ms(&self, state: &ShardState) -> Option<u32> {
         let counts_local_writes = self.counts_local_writes(state);
         if state.quorums.intersects_writes(self.responses.len()) && !counts_local_writes {

@@ -331,8 +331,8 @@ impl PendingWrite {
         }
     }
 
-    /// Returns the error for a write that times out or loses its quorum before its version is created, after `got` nodes
-    /// have responded.
+    /// Returns the error for a write that times out or loses its quorum before its version is created, after `got`
+    /// nodes have responded.
     pub(super) fn quorum_error(&self, got: usize) -> ServerError {
         ServerError::NoMajority { needed: self.needed, got: u8::try_from(got).unwrap_or(u8::MAX).min(self.needed - 1) }
     }

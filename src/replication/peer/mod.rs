@@ -381,8 +381,8 @@ pub enum PeerResponse {
     /// For each partition of [`PeerRequest::Recover`], the receiver's state, or `None` if it is not a replica.
     Acceptors(Box<[Option<AcceptorState>]>),
     /// For [`GcStep::Agree`], whether the receiver holds each key with the given digest, and for
-    /// [`GcStep::Settle`] likewise for each actor. For every other step, one flag that says whether the step is complete.
-    /// For [`GcStep::Fence`], a flag for each key follows it.
+    /// [`GcStep::Settle`] likewise for each actor. For every other step, one flag that says whether the step is
+    /// complete. For [`GcStep::Fence`], a flag for each key follows it.
     Gc(Vec<bool>),
     /// A vote for a prepare.
     Promise {

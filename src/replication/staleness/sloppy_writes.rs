@@ -94,8 +94,8 @@ impl SloppyWrites {
         });
     }
 
-    /// Returns since when the replicas have had every sloppy write that is older than [`HINT_REPORT_LIFETIME`], or `None`
-    /// if they may lack one.
+    /// Returns since when the replicas have had every sloppy write that is older than [`HINT_REPORT_LIFETIME`], or
+    /// `None` if they may lack one.
     #[inline]
     pub(crate) fn settled_since(&self, now: Instant) -> Option<Instant> {
         self.settled.filter(|period| now <= period.until).map(|period| period.since)

@@ -73,8 +73,8 @@ impl WorkerHandle {
         self.request_from(request, None).await
     }
 
-    /// Like [`WorkerHandle::request`], for a client that may have hung up. If so, it was `last_heard` this long ago, and
-    /// its write is refused if the worker has stalled since.
+    /// Like [`WorkerHandle::request`], for a client that may have hung up. If so, it was `last_heard` this long ago,
+    /// and its write is refused if the worker has stalled since.
     ///
     /// # Errors
     /// Those of [`WorkerHandle::request`].

@@ -1,5 +1,5 @@
-//! A put that every attempt has reported as not written is never stored, and neither is one at a node that can tell that
-//! it reaches fewer than W nodes.
+//! A put that every attempt has reported as not written is never stored, and neither is one at a node that can tell
+//! that it reaches fewer than W nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

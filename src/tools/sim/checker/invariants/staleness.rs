@@ -33,16 +33,26 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
             format!("a read with R = {} got responses from only {} replicas", quorum.required, quorum.replicas),
         );
     }
-    let has_regions = spans_regions(model, call);
-    // A limit applies to the writes that replicas have acknowledged, so a fallback can still void the bound.
-    let has_fallbacks = model.nodes.len() > usize::from(quorum.n);
-    if let Some(accepted) = accepted.filter(|accepted| *accepted != RequestOptions::ANY_STALENESS)
-        && (quorum.replicas < replication.r || (has_regions && call.is_local()))
-        && quorum.staleness_ms.map_or(!has_fallbacks, |staleness_ms| staleness_ms > accepted)
-    {
+    let is_local = spans_regions(model, call) && call.is_local();
+    let limit = accepted.filter(|accepted| *accepted != RequestOptions::ANY_STALENESS);
+    let Some(limit) = limit.filter(|_| quorum.replicas < replication.r || is_local) else { return Ok(()) };
+    let is_fresh = match quorum.staleness_ms {
+        Some(staleness_ms) => staleness_ms <= limit,
+        // A fallback voids the reply's bound, but the limit still holds for the writes that replicas have acknowledged.
+        None => {
+            let key_model = model.key_of(call).1;
+            let returned = Context::decode_unverified(&result.context).expect("nodes encode valid contexts");
+            let writes = covered_writes(model, key_model, quorum.n, is_local);
+            let cutoff = (call.started_at, Duration::from_millis(limit.into()));
+            model.nodes.iter().any(|node| node.clock_stopped_until.is_some())
+                || find_missed_write(key_model, writes, cutoff, |dot| returned.history().covers(dot)).is_none()
+        }
+    };
+    if !is_fresh {
+        let staleness_ms = quorum.staleness_ms;
         return fail_on_key(
             key,
-            format!("a read is {:?} ms stale, but the client accepts only {accepted} ms", quorum.staleness_ms),
+            format!("a read is {staleness_ms:?} ms stale, but the client accepts only {limit} ms"),
         );
     }
     Ok(())

@@ -82,8 +82,6 @@ pub(super) struct SharedConnectionState {
     pub clock: Arc<TransferClock>,
     /// Whether the node has [`Features::LOOKUP`].
     pub has_lookup: bool,
-    /// Whether the other side has ended the connection, which did not merely fall silent.
-    pub is_closed_by_node: AtomicBool,
 }
 
 /// Measures a connection's round-trip time: first from the TCP handshake, and then from pings that precede requests.
@@ -359,7 +357,6 @@ impl Connection {
         let Err(error) = self.event_loop(&mut requests, &suspicion).await else { return false };
         let was_idle = self.pending.is_empty() && error.kind() == io::ErrorKind::UnexpectedEof;
         let reason = error.to_string();
-        self.remote.is_closed_by_node.store(error.kind() != io::ErrorKind::TimedOut, Ordering::Relaxed);
         if was_idle || (self.is_draining && self.pending.is_empty()) {
             debug!(node = self.remote.address, "the node closed an idle connection");
         } else {

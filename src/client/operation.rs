@@ -386,9 +386,8 @@ impl<T: Written> Operation<T> {
     /// even from another process. Nodes remember an ID for up to ten minutes after the value that it wrote is replaced.
     /// By default the client generates a unique ID for each write.
     ///
-    /// Any unique text will do, such as a UUID. A linearizable key remembers 4,096 such IDs for ten minutes each, and
+    /// Any unique ID will do, such as a UUID. A linearizable key remembers 4,096 such IDs for ten minutes each, and
     /// rejects more as overloaded. A UUIDv7 or an [`OperationNumber`](crate::OperationNumber) has no such limit.
-    /// Pass a UUID as text, because 16 random bytes can look like an `OperationNumber`.
     pub fn operation_id(self, id: OperationId) -> Operation<T> {
         self.with_request(|request| {
             if let Some(operation) = request.operation_mut() {

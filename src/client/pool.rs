@@ -1,5 +1,6 @@
 //! The connection pool: a background task that opens connections, refreshes the ring and backs off from failed nodes.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,15 +36,19 @@ const CORE_BACKOFF: Duration = Duration::from_secs(30);
 /// How long searches wait for a new connection.
 const DIAL_WAIT: Duration = STRAGGLER_TIMEOUT;
 
-/// The same for a node that has failed before, so that one that stays down does not hold up many writes.
+/// The same for a node that has failed before, so that one that stays down does not hold up many writes. The
+/// round trips of a handshake are added.
 const REDIAL_WAIT: Duration = PING_INTERVAL;
+
+/// How often searches connect to a node at most. They ignore its backoff, during which it may have come back.
+const REDIAL_INTERVAL: Duration = RECONNECT_BACKOFF.min;
 
 /// The result of one of the pool's background tasks.
 enum TaskResult {
     Closed { target: Target, remote: Arc<SharedConnectionState>, is_lost: bool },
     Connected { to: Target, is_any_core: bool, connection: Result<Connection> },
     Discovered(Result<Connection>),
-    Seed(Result<Connection>),
+    Seed(usize, Result<Connection>),
     Ring(Option<RingMap>),
 }
 
@@ -65,9 +70,13 @@ pub(super) struct Pool {
     searches: Vec<Search>,
     /// Until this time, searches wait for the connections that are being opened.
     searches_wait_until: Instant,
-    /// When a search has last connected to the seed nodes, and how many of those attempts are still running.
+    /// When a search has last connected to the seed nodes, and the indexes of those that have not answered yet.
     seeds_dialed_at: Option<Instant>,
-    dialing_seeds: usize,
+    dialing_seeds: BTreeSet<usize>,
+    /// When a search has last connected to each replica.
+    replicas_dialed_at: BTreeMap<NodeId, Instant>,
+    /// The longest round trip with which a connection has started.
+    max_rtt: Duration,
     /// The node of the first connection, whose region becomes the client's.
     first_node: NodeId,
     /// Index of the seed node at which the next discovery starts.
@@ -104,7 +113,9 @@ impl Pool {
             searches: Vec::new(),
             searches_wait_until: now,
             seeds_dialed_at: None,
-            dialing_seeds: 0,
+            dialing_seeds: BTreeSet::new(),
+            replicas_dialed_at: BTreeMap::new(),
+            max_rtt: Duration::ZERO,
             first_node: first.target().node,
             next_seed: 0,
             next_refresh: now,
@@ -140,6 +151,7 @@ impl Pool {
 
     fn on_command(&mut self, command: PoolCommand) {
         match command {
+            PoolCommand::Connect(to) if self.table.backoff_until.contains_key(&to.node) => {}
             PoolCommand::Connect(to) => self.open(to),
             PoolCommand::RefreshRing => self.schedule_refresh(),
             PoolCommand::FailOver(node) => self.fail_over(node),
@@ -175,8 +187,8 @@ impl Pool {
 
     /// Opens the connections that the searches need, and ends those that are done. Returns whether any is left.
     fn advance_searches(&mut self) -> bool {
-        for search in std::mem::take(&mut self.searches) {
-            let Search { key, tried, done } = &search;
+        for mut search in std::mem::take(&mut self.searches) {
+            let Search { key, tried, dialed, done } = &mut search;
             if done.is_closed() || self.table.untried_replica(key, tried).is_some() {
                 continue;
             }
@@ -185,11 +197,13 @@ impl Pool {
             if has_ring && replicas.is_empty() {
                 continue;
             }
-            for &replica in &replicas {
-                self.open(replica);
+            // Once more when the ring arrives. Any further dials would keep a search waiting for nodes that are down.
+            if dialed.replace(has_ring) != Some(has_ring) {
+                self.dial_replicas(&replicas);
+                self.dial_seeds();
             }
-            self.dial_seeds();
-            let is_dialing = replicas.iter().any(|replica| self.connecting.contains(replica)) || self.dialing_seeds > 0;
+            let is_dialing = self.connecting.iter().any(|to| replicas.iter().any(|replica| replica.node == to.node))
+                || !self.dialing_seeds.is_empty();
             if (is_dialing || (!has_ring && self.is_refreshing)) && Instant::now() < self.searches_wait_until {
                 self.searches.push(search);
             }
@@ -197,23 +211,44 @@ impl Pool {
         !self.searches.is_empty()
     }
 
+    /// Connects to the replicas for a search, unless that was tried recently.
+    fn dial_replicas(&mut self, replicas: &[Target]) {
+        let now = Instant::now();
+        self.replicas_dialed_at.retain(|_, dialed_at| now < *dialed_at + REDIAL_INTERVAL);
+        for &replica in replicas {
+            if let Entry::Vacant(entry) = self.replicas_dialed_at.entry(replica.node) {
+                entry.insert(now);
+                self.open(replica);
+            }
+        }
+    }
+
     /// Connects to the seed nodes without a connection, unless that was tried recently. They are all that a client
     /// without a ring knows, and may be reachable where the addresses in the ring are not.
     fn dial_seeds(&mut self) {
         let now = Instant::now();
-        if self.seeds_dialed_at.is_some_and(|dialed_at| now < dialed_at + RECONNECT_BACKOFF.max) {
+        if self.seeds_dialed_at.is_some_and(|dialed_at| now < dialed_at + REDIAL_INTERVAL) {
             return;
         }
-        let wait = if self.seeds_dialed_at.replace(now).is_some() { REDIAL_WAIT } else { DIAL_WAIT };
-        self.searches_wait_until = self.searches_wait_until.max(now + wait);
+        let wait = self.dial_wait(self.seeds_dialed_at.is_some());
+        self.seeds_dialed_at = Some(now);
+        if self.table.topology.is_none() && self.is_refreshing {
+            self.searches_wait_until = self.searches_wait_until.max(self.last_refresh + wait);
+        }
         let room = MAX_CONNECTIONS.saturating_sub(self.table.connections.len() + self.connecting.len());
         for (index, address) in self.config.nodes.iter().enumerate().take(room) {
-            if self.usable_connections().all(|(_, handle)| handle.remote.address != *address) {
+            let is_connected = self.usable_connections().any(|(_, handle)| handle.remote.address == *address);
+            if !is_connected && self.dialing_seeds.insert(index) {
                 let connection = connect_to(&self.config, Some(index), address.clone(), self.config.core);
-                self.tasks.spawn(async move { TaskResult::Seed(connection.await) });
-                self.dialing_seeds += 1;
+                self.tasks.spawn(async move { TaskResult::Seed(index, connection.await) });
+                self.searches_wait_until = self.searches_wait_until.max(now + wait);
             }
         }
+    }
+
+    /// Returns how long searches wait for a new connection.
+    fn dial_wait(&self, is_redial: bool) -> Duration {
+        4 * self.max_rtt + if is_redial { REDIAL_WAIT } else { DIAL_WAIT }
     }
 
     fn on_task_result(&mut self, result: TaskResult) {
@@ -254,8 +289,8 @@ impl Pool {
                     }
                 }
             }
-            TaskResult::Seed(connection) => {
-                self.dialing_seeds -= 1;
+            TaskResult::Seed(index, connection) => {
+                self.dialing_seeds.remove(&index);
                 match connection {
                     Ok(connection) => self.add_connection(connection),
                     Err(error) => debug!(%error, "cannot connect"),
@@ -279,11 +314,10 @@ impl Pool {
         }
     }
 
-    /// Opens a connection in the background, unless it already exists, the node is in backoff or the pool is full.
+    /// Opens a connection in the background, unless it already exists or the pool is full.
     fn open(&mut self, to: Target) {
         if self.usable_connections().any(|(target, _)| *target == to)
             || self.misassigned_cores.contains_key(&to)
-            || self.table.backoff_until.contains_key(&to.node)
             || self.table.connections.len() + self.connecting.len() >= MAX_CONNECTIONS
         {
             return;
@@ -299,7 +333,7 @@ impl Pool {
         }
         let Some(address) = self.address(to.node) else { return };
         if self.connecting.insert(to) {
-            let wait = if self.failures.contains_key(&to.node) { REDIAL_WAIT } else { DIAL_WAIT };
+            let wait = self.dial_wait(self.failures.contains_key(&to.node));
             self.searches_wait_until = self.searches_wait_until.max(Instant::now() + wait);
             let config = self.config.clone();
             self.tasks.spawn(async move {
@@ -348,7 +382,9 @@ impl Pool {
         if self.usable_connections().all(|(open, _)| *open != target) {
             let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
             let remote = Arc::clone(&connection.remote);
-            self.table.connections.insert(target, ConnectionHandle::new(requests, Arc::clone(&remote)));
+            let handle = ConnectionHandle::new(requests, Arc::clone(&remote));
+            self.max_rtt = self.max_rtt.max(handle.rtt());
+            self.table.connections.insert(target, handle);
             self.table.default_target.get_or_insert(target);
             let task = connection.run(receiver, Arc::clone(&self.suspect_notifier));
             self.tasks.spawn(async move { TaskResult::Closed { target, remote, is_lost: task.await } });

@@ -3,7 +3,6 @@
 //! rules for writes.
 
 use std::pin::pin;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use super::connection::{QueuedRequest, needs_proposer, requests_mut};
 use super::error::{Error, Result, is_quorum_error};
 use super::hedge::HedgePlan;
 use super::routing::{ConnectionHandle, PoolCommand, RoutingTable};
-use super::writers::Writer;
+use super::writers::{Writer, disambiguate};
 
 /// Delay before the first retry. It doubles with each further retry, up to [`MAX_RETRY_DELAY`].
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -51,6 +50,8 @@ pub(super) struct Attempts {
     tried_nodes: Vec<NodeId>,
     /// The node for the next attempt, if routing does not choose it.
     next_node: Option<NodeId>,
+    /// The node at which a search ends: the one that may have stored the patch, or else the first that has answered.
+    last_resort: Option<NodeId>,
     last: LastAttempt,
     /// The error of the last attempt of a write that may have been applied.
     ambiguous_error: Option<Error>,
@@ -62,39 +63,47 @@ struct LastAttempt {
     node: Option<NodeId>,
     /// Whether it was strict only in order to find a majority.
     seeks_majority: bool,
-    /// Whether a node of sloop 0.4 has closed its connection. Such a node gives no notice of a graceful shutdown, so a
-    /// patch has to be sent again, or a rolling upgrade would fail it.
-    is_dropped_by_old_node: bool,
-}
-
-impl LastAttempt {
-    /// Describes an attempt that has ended.
-    fn new(handle: &ConnectionHandle, seeks_majority: bool) -> LastAttempt {
-        let remote = &handle.remote;
-        let is_dropped_by_old_node = !remote.has_lookup && remote.is_closed_by_node.load(Ordering::Relaxed);
-        LastAttempt { node: remote.node, seeks_majority, is_dropped_by_old_node }
-    }
 }
 
 impl Attempts {
     /// Records that the latest attempt has failed.
     fn on_failure(&mut self, request: &ClientRequest, error: &Error) {
-        if is_node_failure(error) {
+        if is_node_failure(error) || self.is_unfit_for_search(error) {
             self.tried_nodes.extend(self.last.node);
+        }
+        if self.is_searching()
+            && let Error::Server(error) = error
+            && is_quorum_error(error)
+        {
+            self.last_resort = self.last_resort.or(self.last.node);
+            if self.is_lookup(request) {
+                self.write.on_failed_lookup(error);
+            }
         }
         if !request.is_write() || !error.may_have_written() || self.is_lookup(request) {
             return;
         }
         self.ambiguous_error = Some(error.clone());
-        if self.last.is_dropped_by_old_node && matches!(error, Error::Connection { .. }) {
-            self.write.on_resend();
-        } else {
-            self.write.on_unknown_outcome();
-        }
+        self.write.on_unknown_outcome();
         if self.is_lookup(request) {
             // The nodes that have refused the patch may still find it.
             self.tried_nodes = Vec::from_iter(self.last.node);
+            self.last_resort = self.last.node;
         }
+    }
+
+    /// Returns whether the latest attempt was part of a search for a majority.
+    fn is_searching(&self) -> bool {
+        self.last.seeks_majority && !self.write.is_search_over()
+    }
+
+    /// Returns whether the search has led to a node that cannot write or is too old, which must not fail the request.
+    fn is_unfit_for_search(&self, error: &Error) -> bool {
+        let is_unfit = matches!(
+            error,
+            Error::Server(ServerError::DiskFull | ServerError::WalFailed { .. } | ServerError::NotFinalized { .. })
+        );
+        is_unfit && self.is_searching() && self.last_resort.is_some()
     }
 
     fn is_lookup(&self, request: &ClientRequest) -> bool {
@@ -137,6 +146,9 @@ impl Client {
             if request.operation().is_none() {
                 // Boxed, to keep the futures of all other requests small.
                 return Box::pin(self.write_as(&self.shared.writers.take(key), request)).await;
+            }
+            if let Some(Some(id)) = request.operation_mut() {
+                disambiguate(id);
             }
             // The application may have sent its own ID before.
             if let Some(options) = request.options_mut() {
@@ -252,7 +264,10 @@ impl Client {
                     state.attempts.tried_nodes.clear();
                     delay = delay.max(Some(backoff));
                 }
-            } else if state.attempts.last.seeks_majority && !is_lookup && delay.is_some() && is_node_failure(&error) {
+            } else if state.attempts.is_unfit_for_search(&error)
+                || (state.attempts.is_searching() && is_node_failure(&error))
+            {
+                delay = delay.or(Some(Duration::ZERO));
                 // Boxed, to keep the futures of all other requests small.
                 Box::pin(self.continue_search(request, &mut state)).await;
             } else if is_quorum_failure {
@@ -261,7 +276,7 @@ impl Client {
                     delay = None;
                 }
                 if delay.is_some() {
-                    let search = self.find_coordinator(request, &attempts.tried_nodes, state.deadline - timeout / 2);
+                    let search = self.find_coordinator(request, &attempts.tried_nodes, state.deadline, timeout);
                     attempts.next_node = Box::pin(search).await;
                 }
                 if attempts.next_node.is_none()
@@ -270,6 +285,14 @@ impl Client {
                 {
                     delay = Some(backoff);
                 }
+            }
+            // The node that has taken a patch may be its only holder.
+            if is_lookup
+                && delay.is_none()
+                && let Some(holder) = state.attempts.last_resort.take()
+            {
+                state.attempts.next_node = Some(holder);
+                delay = Some(Duration::ZERO);
             }
             let error = match &state.attempts.ambiguous_error {
                 Some(error) if is_lookup => error.clone(),
@@ -297,9 +320,10 @@ impl Client {
     /// Chooses the coordinator after a strict attempt has failed, and whether to settle for a sloppy quorum.
     async fn continue_search(&self, request: &ClientRequest, state: &mut RetryState<'_>) {
         let RetryState { timeout, deadline, ref mut attempts, .. } = *state;
-        attempts.next_node = self.find_coordinator(request, &attempts.tried_nodes, deadline - timeout / 2).await;
+        attempts.next_node = self.find_coordinator(request, &attempts.tried_nodes, deadline, timeout).await;
         attempts.write.on_strict_failure(attempts.next_node.is_some(), timeout, deadline - Instant::now());
-        if attempts.next_node.is_none() {
+        if attempts.next_node.is_none() || (attempts.write.is_search_over() && attempts.is_lookup(request)) {
+            attempts.next_node = attempts.last_resort.take();
             attempts.tried_nodes.clear();
         }
     }
@@ -343,16 +367,22 @@ impl Client {
             self.probe(&table, request, node, hedge_after.unwrap_or(DEFAULT_HEDGE_DELAY + network_time));
         }
         let max_delay = max_start_delay(request, hedge_after, replicas().nth(1).is_some());
+        // Without an operation ID, a write that a strict attempt has stored could not go on to the fallbacks.
         let wants_majority = request.requests().first().is_some_and(|first| attempts.write.seeks_majority(first))
+            && is_idempotent(request)
             && table.may_seek_majority(request);
         // A node of sloop 0.4 does not say that a refused write has left nothing behind.
         let seeks_majority = |handle: &ConnectionHandle| {
-            wants_majority && (handle.remote.has_lookup || (is_idempotent(request) && !is_patch(request)))
+            wants_majority && (handle.remote.has_lookup || !is_patch(request) || attempts.is_lookup(request))
+        };
+        let describe = |handle: &ConnectionHandle| LastAttempt {
+            node: handle.remote.node,
+            seeks_majority: seeks_majority(handle),
         };
         let prepare = |handle: &ConnectionHandle, write: WriteAttempts, max_delay: Option<Duration>, remaining| {
             let is_strict = seeks_majority(handle);
             let mut node_timeout = remaining;
-            if is_strict && !attempts.is_lookup(request) {
+            if is_strict && !write.is_search_over() {
                 let replicas = table.topology.as_ref().map_or(USUAL_REPLICAS, |ring| ring.replication_factor);
                 node_timeout = write.strict_timeout(replicas, timeout, remaining, network_time + copy_time(request));
             }
@@ -373,7 +403,7 @@ impl Client {
             let transfer_time = || timer.elapsed().min(limit - deadline);
             let response = pin!(send(&handle, prepare(&handle, attempts.write, max_delay, deadline - Instant::now())));
             let response = timeout_excluding(deadline, transfer_time, response).await;
-            state.attempts.last = LastAttempt::new(&handle, seeks_majority(&handle));
+            state.attempts.last = describe(&handle);
             state.deadline += transfer_time();
             return response.unwrap_or(timed_out);
         };
@@ -414,7 +444,7 @@ impl Client {
             timeout_excluding(deadline, transfer_time, pin!(race)).await
         };
         let (response, is_hedged) = raced.unwrap_or((timed_out, true));
-        let last = LastAttempt::new(handle, seeks_majority(handle));
+        let last = describe(handle);
         // The node's wait for a quorum counts, even if the connection was transferring other frames meanwhile.
         if !matches!(&response, Ok(ClientResponse::Single(Err(error))) if is_quorum_error(error)) {
             state.deadline += transfer_time();
@@ -510,7 +540,10 @@ async fn take_slot<'a>(slots: &'a Semaphore, backlog: &Semaphore, deadline: Inst
 
 /// Sends a request with its timeout, and waits for the response. If the caller gives up while the request is still
 /// queued, it is never sent.
-async fn send(handle: &ConnectionHandle, (request, timeout): (ClientRequest, Duration)) -> Result<ClientResponse> {
+pub(super) async fn send(
+    handle: &ConnectionHandle,
+    (request, timeout): (ClientRequest, Duration),
+) -> Result<ClientResponse> {
     trace!(node = handle.remote.address, "sending");
     let (responder, received) = oneshot::channel();
     let is_sent = handle.requests.send(QueuedRequest { request, timeout, responder }).await.is_ok();

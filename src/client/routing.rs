@@ -66,6 +66,8 @@ pub(super) enum PoolCommand {
 pub(super) struct Search {
     pub key: Key,
     pub tried: Vec<NodeId>,
+    /// Once the pool has dialed for this search, whether it knew the ring then.
+    pub dialed: Option<bool>,
     /// Dropped when the pool has connected to a replica, or has nothing left to wait for.
     pub done: oneshot::Sender<()>,
 }

@@ -5,11 +5,12 @@
 //! timeout has passed.
 //!
 //! **At most once.** A second attempt of a patch could count an add twice, or bring a removed field back. Once an
-//! attempt may have been stored, the others only look up its operation id.
+//! attempt may have been stored, the others only look up its operation id. Lookups search for a majority too. If none
+//! answers, they settle for fallbacks at the node that has taken the patch.
 
 use std::time::Duration;
 
-use sloop_wire::message::Request;
+use sloop_wire::message::{Request, ServerError};
 use sloop_wire::timeouts::STRAGGLER_TIMEOUT;
 
 /// What the next attempt of a write must know about the earlier ones.
@@ -17,18 +18,24 @@ use sloop_wire::timeouts::STRAGGLER_TIMEOUT;
 pub struct WriteAttempts {
     /// Number of coordinators that have failed a strict attempt.
     failures: u8,
-    /// Whether the write has settled for a sloppy quorum.
-    is_sloppy: bool,
+    is_search_over: bool,
     is_retry: bool,
     is_lookup: bool,
-    is_resent: bool,
+    /// Whether a majority has answered a lookup, and lacks the patch. The client's next write would miss it too.
+    is_missed_by_majority: bool,
 }
 
 impl WriteAttempts {
     /// Returns whether the next attempt of `request` is strict, although its caller has not asked for that.
     pub fn seeks_majority(&self, request: &Request) -> bool {
         let options = request.options();
-        !self.is_sloppy && options.quorum == 0 && !options.strict && is_ordinary_write(request)
+        let may_be_sloppy = self.is_search_over && !self.is_missed_by_majority;
+        !may_be_sloppy && options.quorum == 0 && !options.strict && is_ordinary_write(request)
+    }
+
+    /// Returns whether the search for a majority has run out of coordinators or time.
+    pub fn is_search_over(&self) -> bool {
+        self.is_search_over
     }
 
     /// Returns whether the next attempt of `request` only looks up its operation id.
@@ -40,7 +47,7 @@ impl WriteAttempts {
     pub fn is_incomplete(&self, request: &Request) -> bool {
         match request {
             // A lookup cannot tell whether the caller's own earlier attempt has run too.
-            Request::Patch(patch) => self.is_resent || (self.is_lookup && patch.options.retry && !patch.is_lookup),
+            Request::Patch(patch) => self.is_lookup && patch.options.retry && !patch.is_lookup,
             _ => self.is_retry && is_ordinary_write(request),
         }
     }
@@ -51,6 +58,7 @@ impl WriteAttempts {
             return;
         }
         if let Request::Patch(patch) = request {
+            patch.seeks_majority |= is_strict;
             patch.is_lookup |= self.is_lookup;
         }
         if let Some(options) = request.options_mut() {
@@ -61,7 +69,7 @@ impl WriteAttempts {
 
     /// Returns the timeout of a strict attempt for a key with `replicas` replicas, of which only a minority can be cut
     /// off from the majority. A write is not failed for being merely slow, so it gets at least [`STRAGGLER_TIMEOUT`]
-    /// more than its `network_time`.
+    /// more than its `network_time`, unless that would take the time of the sloppy attempt.
     pub fn strict_timeout(
         &self,
         replicas: usize,
@@ -70,14 +78,15 @@ impl WriteAttempts {
         network_time: Duration,
     ) -> Duration {
         let shares = (replicas / 2 + 1).saturating_sub(self.failures.into()).max(1);
-        let share = left.saturating_sub(timeout / 2) / u32::try_from(shares).unwrap_or(u32::MAX);
-        share.max(STRAGGLER_TIMEOUT + network_time).min(left)
+        let budget = left.saturating_sub(timeout / 2);
+        let share = budget / u32::try_from(shares).unwrap_or(u32::MAX);
+        share.max(STRAGGLER_TIMEOUT.min(budget.max(timeout / 10)) + network_time).min(left)
     }
 
     /// Records that a coordinator has failed a strict attempt, and whether there is an untried one.
     pub fn on_strict_failure(&mut self, has_other_coordinator: bool, timeout: Duration, left: Duration) {
         self.failures = self.failures.saturating_add(1);
-        self.is_sloppy |= !has_other_coordinator || left <= timeout / 2;
+        self.is_search_over |= !has_other_coordinator || left <= timeout / 2;
     }
 
     /// Records an attempt that may have been applied.
@@ -86,14 +95,39 @@ impl WriteAttempts {
         self.is_lookup = true;
     }
 
-    /// Records an attempt that may have been applied, after which even a patch is sent again.
-    pub fn on_resend(&mut self) {
-        self.is_retry = true;
-        self.is_resent |= !self.is_lookup;
+    /// Records the error of a strict lookup.
+    pub fn on_failed_lookup(&mut self, error: &ServerError) {
+        self.is_missed_by_majority |= matches!(error, ServerError::QuorumNotMet { needed: 2.., got: 0 });
     }
 }
 
 /// Returns whether a request writes a key that is not linearizable.
 pub fn is_ordinary_write(request: &Request) -> bool {
     request.is_write() && request.key().is_some_and(|key| !key.is_linearizable())
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_wire::message::Patch;
+    use sloop_wire::types::Key;
+
+    use super::*;
+
+    #[test]
+    fn strict_attempt_leaves_half_of_a_short_timeout() {
+        let timeout = Duration::from_millis(300);
+        assert_eq!(WriteAttempts::default().strict_timeout(3, timeout, timeout, Duration::ZERO), timeout / 2);
+    }
+
+    #[test]
+    fn lookup_settles_for_fallbacks_unless_a_majority_lacks_the_patch() {
+        let patch = Request::Patch(Patch::new(Key::new("k").unwrap(), Vec::new()));
+        for (got, stays_strict) in [(1, false), (0, true)] {
+            let mut attempts = WriteAttempts::default();
+            attempts.on_unknown_outcome();
+            attempts.on_failed_lookup(&ServerError::QuorumNotMet { needed: 2, got });
+            attempts.on_strict_failure(false, STRAGGLER_TIMEOUT, STRAGGLER_TIMEOUT);
+            assert_eq!(attempts.seeks_majority(&patch), stays_strict);
+        }
+    }
 }

@@ -77,7 +77,7 @@ impl Quorums {
     }
 
     /// Returns whether a request uses the local quorum, and the quorum that it needs across all regions.
-    pub(crate) fn resolve(self, requested: u8, is_write: bool) -> (bool, Quorum) {
+    pub fn resolve(self, requested: u8, is_write: bool) -> (bool, Quorum) {
         if is_write {
             (self.is_local_write(requested), self.write_capped(requested))
         } else {

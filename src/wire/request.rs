@@ -17,7 +17,7 @@
 //! 0x0d  group     key, options, if 32: watch, operation, count u32, repeated: kind u8 (0x01, 0x02 or 0x0b), body;
 //!                 between nodes only
 //! 0x0e  patch     key, options, if 32: age_ms u32, flags u8 (1 restore, 2 clear the TTL, 4 TTL per field,
-//!                 8 lookup), operation, count u32, repeated: field
+//!                 8 lookup, 16 seeks a majority), operation, count u32, repeated: field
 //! 0x0f  changes   prefix length u16, prefix, cursor length u16, cursor, options
 //!
 //! key       = length u16, bytes
@@ -87,7 +87,7 @@ const SEND_TIME: u8 = 64;
 const NAMES: u8 = 128;
 
 /// The valid flags of a patch, in numerical order: whether it is a restore, and what it does to the TTL. Each may be
-/// combined with [`LOOKUP`].
+/// combined with [`LOOKUP`] and [`SEEKS_MAJORITY`].
 const PATCH_FLAGS: [(bool, PatchTtl); 6] = [
     (false, PatchTtl::Key),
     (true, PatchTtl::Key),
@@ -97,6 +97,7 @@ const PATCH_FLAGS: [(bool, PatchTtl); 6] = [
     (true, PatchTtl::PerField),
 ];
 const LOOKUP: u8 = 8;
+const SEEKS_MAJORITY: u8 = 16;
 
 /// Size of the smallest request in a batch: a read of a one-byte key.
 const MIN_REQUEST_BYTES: usize = 1 + 2 + 1 + OPTIONS_BYTES;
@@ -250,7 +251,8 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             put_key(out, &patch.key);
             put_write_options(out, patch.options);
             put_variant(out, &PATCH_FLAGS, (patch.is_restore, patch.ttl));
-            *out.last_mut().expect("the flags were just written") |= flag(patch.is_lookup, LOOKUP);
+            *out.last_mut().expect("the flags were just written") |=
+                flag(patch.is_lookup, LOOKUP) | flag(patch.seeks_majority, SEEKS_MAJORITY);
             put_operation(out, patch.operation.as_ref());
             put_list(out, patch.changes.iter(), put_field_change);
         }
@@ -354,11 +356,12 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
         PATCH => {
             let (key, options) = (from.key()?, get_write_options(from)?);
             let flags = from.u8("patch flags")?;
-            let variant = PATCH_FLAGS.get(usize::from(flags & !LOOKUP));
+            let variant = PATCH_FLAGS.get(usize::from(flags & !(LOOKUP | SEEKS_MAJORITY)));
             let &(is_restore, ttl) = variant.ok_or_else(|| unknown_tag("patch flags", flags))?;
             let operation = from.operation()?;
             let changes = from.list("fields of a patch", MAX_FIELDS, 3, get_field_change)?;
-            Request::Patch(Patch { key, changes, ttl, is_restore, is_lookup: flags & LOOKUP != 0, operation, options })
+            let (is_lookup, seeks_majority) = (flags & LOOKUP != 0, flags & SEEKS_MAJORITY != 0);
+            Request::Patch(Patch { key, changes, ttl, is_restore, is_lookup, seeks_majority, operation, options })
         }
         EDIT => Request::Edit(Edit {
             key: from.key()?,

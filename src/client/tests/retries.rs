@@ -83,6 +83,16 @@ async fn explicit_operation_id_deduplicates_write() {
 }
 
 #[tokio::test]
+async fn random_id_that_looks_numbered_deduplicates_write() {
+    let (_node, client) = start_node().await;
+    for number in [1 << 40, (1 << 52) - 1] {
+        let id = OperationId::from(crate::OperationNumber { writer: 7, number });
+        assert!(!client.put("=a", "1").operation_id(id.clone()).await.unwrap().deduplicated);
+        assert!(client.put("=a", "1").operation_id(id).await.unwrap().deduplicated);
+    }
+}
+
+#[tokio::test]
 async fn reads_are_retried() {
     let (node, client) = start_node().await;
     client.put("a", "1").await.unwrap();

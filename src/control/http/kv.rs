@@ -8,6 +8,7 @@ use axum::http::header::{ACCEPT, VARY};
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use bytes::Bytes;
 use serde::Serialize;
+use sloop_replication::quorum::Quorums;
 use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::message::{
     Delete, Get, ListKeys, Page, Put, ReadResult, Reply, Request, RequestOptions, ServerError, VersionList, WriteMode,
@@ -136,15 +137,22 @@ pub(super) async fn write(state: &AppState, requester: &Requester, headers: &Hea
 /// Runs a put, a patch, a delete or an edit.
 pub(super) async fn send_write(state: &AppState, requester: &Requester, mut request: Request) -> Result<Reply> {
     let is_linearizable = request.key().is_some_and(Key::is_linearizable);
+    let is_repeatable = !is_linearizable && !matches!(&request, Request::Patch(patch) if patch.adds());
     // HTTP libraries and proxies resend requests unchanged, so any request with an ID may be a retry.
-    if is_linearizable
+    if (is_linearizable || (!is_repeatable && may_miss_earlier_attempt(state, &request)))
         && request.operation().is_some()
         && let Some(options) = request.options_mut()
     {
         options.retry = true;
     }
-    let is_repeatable = !is_linearizable && !matches!(&request, Request::Patch(patch) if patch.adds());
     state.request(requester, request).await.map_err(|error| ApiError::WriteFailed { error, is_repeatable })
+}
+
+/// Returns whether a patch that is not marked as a retry may miss its earlier attempt. It reads only W replicas first.
+fn may_miss_earlier_attempt(state: &AppState, request: &Request) -> bool {
+    let Ok(view) = state.view() else { return true };
+    let (is_local, quorum) = Quorums::of(&view.layout).resolve(request.options().quorum, true);
+    is_local || quorum.needed() < quorum.min_intersecting()
 }
 
 /// Picks the representation: raw if `Accept` lists the raw media type and does not rank JSON higher, otherwise JSON.

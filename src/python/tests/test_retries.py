@@ -103,6 +103,23 @@ def test_patch_that_may_have_run_is_only_looked_up(proxied, proxy, key):
     assert proxied.get(key).counters == {b"n": 4}
 
 
+def test_last_lookup_is_not_strict(proxied, proxy, key):
+    proxy.faults.append(Fault(True, 200))
+    assert proxied.patch(key, add={"n": 1}).deduplicated
+    assert [flags_of(frame) & wire.STRICT for frame in proxy.writes] == [wire.STRICT, 0]
+
+
+def test_write_without_operation_id_is_not_strict(proxied, proxy, key):
+    proxied.put(key, "1", operation=b"")
+    assert not flags_of(proxy.writes[0]) & wire.STRICT
+
+
+@pytest.mark.parametrize("number", [1 << 40, (1 << 52) - 1])
+def test_random_id_that_looks_numbered_applies_once(client, key, number):
+    operation = b"anything" + number.to_bytes(8, "little")
+    assert [client.add(f"={key}", operation=operation).sum for _ in range(2)] == [1, 1]
+
+
 def test_write_is_incomplete_if_another_attempt_may_run(proxied, proxy, key):
     proxy.faults.append(Fault(False, 100))
     assert not proxied.put(key, "1").incomplete

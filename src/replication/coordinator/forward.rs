@@ -80,6 +80,13 @@ impl Forward {
             let bytes = [id_prefix.0, id].map(u64::to_le_bytes).concat();
             *operation = Some(OperationId::new(bytes).expect("16 bytes are a valid operation id"));
         }
+        // A node of sloop 0.4 does not say that it has refused a strict patch, which could then not be sent again.
+        if let Request::Patch(patch) = &mut request
+            && std::mem::take(&mut patch.seeks_majority)
+            && state.view.version < ClusterVersion::FIFTH
+        {
+            patch.options.strict = patch.is_lookup;
+        }
         let partition = request.partition(state.ring);
         let needed = state.required_responses(partition, request.options().quorum, request.is_write());
         let mut forward = Forward {
@@ -170,9 +177,6 @@ impl Forward {
     /// Relays a coordinator's outcome to the client, or fails over if another coordinator may succeed.
     pub(super) fn on_response(&mut self, cx: &mut RequestContext, response: PeerResult) -> Progress {
         self.in_flight -= 1;
-        // A node of sloop 0.4 gives no notice of a graceful shutdown, which must not fail a patch.
-        let may_be_restarting =
-            matches!(response, Err(RpcError::Lost)) && cx.state.view.version < ClusterVersion::FIFTH;
         let (error, may_have_written) = match response {
             Ok(PeerResponse::Outcome(outcome)) => match *outcome {
                 Err(ServerError::TooLate { .. }) if self.goes_back_to_client(cx) => {
@@ -195,11 +199,7 @@ impl Forward {
             _ => (None, false),
         };
         if may_have_written && self.request.is_write() {
-            if may_be_restarting {
-                self.attempts.on_resend();
-            } else {
-                self.attempts.on_unknown_outcome();
-            }
+            self.attempts.on_unknown_outcome();
             self.record_maybe_written(cx);
         }
         if error.is_some() {
@@ -296,6 +296,10 @@ impl Forward {
             Some(error) if !self.has_write_in_flight() => error.clone(),
             // The reply takes earlier coordinators into account that may have applied the write.
             None if self.request.is_write() && self.in_flight == 0 => {
+                ServerError::NoMajority { needed: self.needed, got: 0 }
+            }
+            // For a lookup, the error below would claim that the replicas lack the patch.
+            _ if matches!(self.request, Request::Patch(Patch { is_lookup: true, .. })) => {
                 ServerError::NoMajority { needed: self.needed, got: 0 }
             }
             _ => ServerError::QuorumNotMet { needed: self.needed, got: 0 },

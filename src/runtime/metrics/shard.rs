@@ -20,7 +20,7 @@ pub(super) type Metric<T> = (&'static str, &'static str, Getter<T>);
 type Family = (&'static str, &'static str, &'static str);
 
 const COUNTERS: [Metric<Stats>; 25] = [
-    ("sloop_quorum_failures_total", "Requests that failed to reach their quorum.", |stats| stats.quorum_failures),
+    ("sloop_quorum_failures_total", "Attempts that missed their quorum.", |stats| stats.quorum_failures),
     ("sloop_requests_forwarded_total", "Requests forwarded to a replica of the key.", |stats| stats.forwarded),
     ("sloop_stale_reads_total", "Reads that found a stale replica.", |stats| stats.stale_reads),
     ("sloop_sibling_reads_total", "Reads that returned siblings.", |stats| stats.sibling_reads),

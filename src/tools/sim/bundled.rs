@@ -21,7 +21,9 @@ pub(super) struct BundledWrite {
     /// The key's replicas when the write started.
     replicas: Vec<NodeIndex>,
     tried: Vec<NodeIndex>,
-    /// Whether the write looks for a majority, or has found a coordinator that may have stored the patch that way.
+    /// The node that may have stored the patch, at which the search ends.
+    holder: Option<NodeIndex>,
+    /// Whether the write is strict, although its caller has not asked for that.
     is_strict: bool,
     later_attempts: u32,
 }
@@ -37,6 +39,7 @@ impl BundledWrite {
             deadline: env.now + request.timeout(),
             replicas: replicas.filter_map(|replica| env.index_of(replica)).collect(),
             tried: Vec::new(),
+            holder: None,
             is_strict: attempts.seeks_majority(&request)
                 && !layout.is_some_and(|layout| Quorums::of(layout).is_local_write(0)),
             later_attempts: 0,
@@ -59,6 +62,13 @@ impl BundledWrite {
 
     /// Records the outcome of the attempt at `node`, and returns the node for the next one, if there is any.
     pub(super) fn on_outcome(&mut self, node: NodeIndex, outcome: Option<&Outcome>, env: &Env) -> Option<NodeIndex> {
+        let was_lookup = self.attempts.is_lookup(&self.request);
+        if was_lookup
+            && let Some(Err(error)) = outcome
+            && self.is_searching()
+        {
+            self.attempts.on_failed_lookup(error);
+        }
         match outcome {
             Some(Err(ServerError::TooLate { .. } | ServerError::Overloaded { .. })) => self.later_attempts += 1,
             Some(Err(ServerError::NoMajority { .. } | ServerError::ShuttingDown)) => self.tried.push(node),
@@ -68,15 +78,22 @@ impl BundledWrite {
             }
             Some(_) => return None,
         }
+        if !was_lookup && self.attempts.is_lookup(&self.request) {
+            self.holder = Some(node);
+            self.tried = vec![node];
+        }
         let left = self.deadline.since(env.now);
         let is_untried = |node: &NodeIndex| env.is_serving(*node) && !self.tried.contains(node);
         let replica = self.replicas.iter().copied().find(is_untried);
-        let next = replica.or_else(|| env.serving().into_iter().find(is_untried)).or(env.serving().pop());
+        let mut next = replica.or_else(|| env.serving().into_iter().find(is_untried)).or(env.serving().pop());
         if !self.is_searching() {
             self.later_attempts += 1;
         } else if self.tried.last() == Some(&node) {
             self.attempts.on_strict_failure(replica.is_some(), self.request.timeout(), left);
             self.is_strict = self.attempts.seeks_majority(&self.request);
+            if self.attempts.is_search_over() {
+                next = self.holder.filter(|holder| env.is_serving(*holder)).or(next);
+            }
         }
         if left.is_zero() || self.later_attempts > MAX_LATER_ATTEMPTS { None } else { next }
     }
@@ -87,6 +104,6 @@ impl BundledWrite {
     }
 
     fn is_searching(&self) -> bool {
-        self.is_strict && !self.attempts.is_lookup(&self.request)
+        self.is_strict && !self.attempts.is_search_over()
     }
 }

@@ -56,6 +56,8 @@ pub struct Patch {
     /// Only looks for an earlier attempt, and never applies the patch. It succeeds once W nodes have that attempt, and
     /// fails with [`ServerError::QuorumNotMet`] if it finds none. It needs an operation id.
     pub is_lookup: bool,
+    /// Says that the patch is strict only because its client is looking for a majority, and may be sloppy otherwise.
+    pub seeks_majority: bool,
     /// The client's id for this patch, by which a retry is recognized.
     pub operation: Option<OperationId>,
     /// [`Patch::ttl`] says what the expiry applies to.
@@ -77,7 +79,16 @@ impl Patch {
     /// Creates a patch with the cluster's default options.
     pub fn new(key: Key, changes: Vec<(Arc<str>, FieldChange)>) -> Patch {
         let options = RequestOptions::default();
-        Patch { key, changes, ttl: PatchTtl::Key, is_restore: false, is_lookup: false, operation: None, options }
+        Patch {
+            key,
+            changes,
+            ttl: PatchTtl::Key,
+            is_restore: false,
+            is_lookup: false,
+            seeks_majority: false,
+            operation: None,
+            options,
+        }
     }
 
     /// Whether the patch has no meaning unless a time to live belongs to the key, so that sloop 0.3 rejects it.

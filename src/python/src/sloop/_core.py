@@ -22,7 +22,7 @@ from ._protocol import Page, Request
 from ._routing import Target
 from ._session import PING_TIMEOUT, Exchange
 from ._types import Change, Data, Duration, Entry, InspectedEntry, M, WriteResult, check_no_fields
-from ._writers import Writers
+from ._writers import Writers, disambiguate
 from .errors import Error, ServerError, SiblingsError, Unavailable
 
 T = TypeVar("T")
@@ -40,7 +40,7 @@ LINEARIZABLE_PING_TIMEOUT = 0.1
 FEED_PING_TIMEOUT = 0.1
 # A patch cannot be sent to a second node, so it stays with one that is merely slow.
 PATCH_PING_TIMEOUT = 2.0
-# How many lookups may fail before the outcome of a patch is reported as unknown.
+# How many lookups may fail after the search for a majority, before the outcome of a patch is reported as unknown.
 MAX_LOOKUPS = 3
 # A strict attempt gets at least this long, plus its round trips, so that a write is not failed for being merely slow.
 MIN_STRICT_TIMEOUT = 0.5
@@ -50,6 +50,8 @@ COPY_BANDWIDTH = 1_000_000
 USUAL_REPLICAS = 3
 # After these errors, another coordinator may succeed.
 NODE_FAILURES = frozenset({wire.SHUTTING_DOWN, wire.NO_MAJORITY, wire.QUORUM_NOT_MET})
+# A search for a majority also passes over a node that cannot write or is too old.
+UNFIT_CODES = frozenset({wire.DISK_FULL, wire.WAL_FAILED, wire.NOT_FINALIZED})
 # A listing pipelines the requests for this many partitions, because even an empty one costs a round trip.
 PARTITIONS_IN_FLIGHT = 64
 # A linearizable key records these rejections of a retry, so no earlier attempt has applied or ever will.
@@ -63,13 +65,17 @@ class _Call:
     the default quorum is therefore strict until every coordinator has failed, or half of its timeout has passed.
 
     A second attempt of a patch could count an add twice, or bring a removed field back. Once an attempt may have been
-    stored, the others only look up its operation ID.
+    stored, the others only look up its operation ID. Lookups search for a majority too. If none answers, they settle
+    for fallbacks at the node that has taken the patch.
     """
 
     __slots__ = (
         "connection",
         "failed_lookups",
+        "has_node_failed",
         "is_incomplete",
+        "is_missed_by_majority",
+        "last_resort",
         "may_have_written",
         "next_node",
         "request",
@@ -90,7 +96,14 @@ class _Call:
         self.may_have_written = False
         self.is_incomplete = False
         is_default_write = request.kind in wire.WRITES and not request.quorum and not request.flags & wire.STRICT
-        self.seeks_majority = is_default_write and not request.is_linearizable
+        # Without an operation ID, a write that a strict attempt has stored could not go on to the fallbacks.
+        self.seeks_majority = is_default_write and not request.is_linearizable and request.operation != b""
+        # Whether the last error is a reason to look for another coordinator.
+        self.has_node_failed = False
+        # The node at which a search ends: the one that may have stored the patch, or else the first that has answered.
+        self.last_resort: str | None = None
+        # Whether a majority has answered a lookup, and lacks the patch. The client's next write would miss it too.
+        self.is_missed_by_majority = False
         # The node for the next attempt, if routing does not choose it.
         self.next_node: str | None = None
         # The error of a patch that is being looked up.
@@ -104,22 +117,36 @@ class _Call:
             return not self.response.nothing_written
         return self.request.kind in wire.WRITES
 
+    @property
+    def is_searching(self) -> bool:
+        """Whether the latest attempt was part of a search for a majority."""
+        return self.seeks_majority and self.request.strict_timeout is not None
+
     def prepare_retry(self, error: Error) -> bool:
         """Records a failed attempt, and returns whether to make another."""
         request = self.request
         code = error.code if isinstance(error, ServerError) else None
+        node = target_of(self.connection).node if self.connection else None
+        is_unfit = code in UNFIT_CODES and self.is_searching and self.last_resort is not None
+        self.has_node_failed = node is not None and (code is None or code in NODE_FAILURES or is_unfit)
+        if code in (wire.NO_MAJORITY, wire.QUORUM_NOT_MET):
+            self.last_resort = self.last_resort or node
         if request.kind not in wire.WRITES:
             error.nothing_written = True
         elif self.unknown_outcome:
             self.response = self.unknown_outcome
-            self.failed_lookups += code in NODE_FAILURES
+            self.failed_lookups += code in NODE_FAILURES and not self.is_searching
+            if isinstance(error, ServerError) and code == wire.QUORUM_NOT_MET:
+                self.is_missed_by_majority |= error.first > 1 and error.second == 0
         elif not error.nothing_written:
             self.may_have_written = True
-            if request.kind == wire.PATCH and not self._is_dropped_by_old_node(error):
+            if request.kind == wire.PATCH:
                 # A lookup cannot tell whether an attempt before this one has run too.
                 self.is_incomplete = bool(request.flags & wire.RETRY)
                 request.is_lookup = True
                 self.unknown_outcome = error
+                # The nodes that have refused the patch may still find it.
+                self.tried, self.last_resort = (), node
             else:
                 self.is_incomplete = not request.is_linearizable
             request.flags |= wire.RETRY
@@ -135,22 +162,11 @@ class _Call:
         if code == wire.TOO_LATE:
             # The monotonic clock stops while a machine is suspended. Afterwards, every send time seems too old.
             request.flags &= ~wire.SEND_TIME
-        if self.connection:
+        if node and (self.has_node_failed or not self.is_searching):
             # Once every node has been tried, they take turns again.
-            node = target_of(self.connection).node
             self.tried = (node,) if node in self.tried else (*self.tried, node)
         is_safe = bool(request.operation) or not self.may_have_written
-        return error.retryable and is_safe and self.failed_lookups < MAX_LOOKUPS
-
-    def _is_dropped_by_old_node(self, error: Error) -> bool:
-        """Returns whether a node of sloop 0.4 has closed the connection.
-
-        It gives no notice of a graceful shutdown, so a patch has to be sent again, or a rolling upgrade would fail it.
-        """
-        if not self.connection or not isinstance(error, Unavailable):
-            return False
-        session = self.connection.session
-        return session.is_closed and not session.is_unresponsive and not session.welcome.features & wire.LOOKUP
+        return (error.retryable or is_unfit) and is_safe and self.failed_lookups < MAX_LOOKUPS
 
 
 def _missing_feature(request: Request[Any], features: int) -> str | None:
@@ -224,6 +240,8 @@ class Core:
                         reserved.append((request.key, call.writer))
                     else:
                         request.operation = os.urandom(8)
+                elif request.operation and request.is_linearizable and call.writer is None:
+                    request.operation = disambiguate(request.operation)
             await self._retry(calls)
         finally:
             for key, writer in reserved:
@@ -261,7 +279,8 @@ class Core:
                 deadline = monotonic() + timeout
                 backoff = min(backoff, MAX_BACKOFF)
             calls = pending
-            has_moved = [await self._continue_search(call, deadline - timeout / 2) for call in calls]
+            pongs: dict[str, bool] = {}
+            has_moved = [await self._continue_search(call, deadline, timeout, pongs) for call in calls]
             is_overloaded = isinstance(calls[0].response, ServerError) and calls[0].response.code == OVERLOADED
             # An attempt with too little time would only turn "nothing was written" into an unknown outcome.
             if monotonic() + backoff + timeout / 10 >= deadline and not self.pool.is_closed:
@@ -274,40 +293,40 @@ class Core:
             else:
                 backoff = min(2 * backoff, MAX_LINEARIZABLE_BACKOFF if is_linearizable else MAX_BACKOFF)
 
-    async def _continue_search(self, call: _Call, until: float) -> bool:
+    async def _continue_search(self, call: _Call, deadline: float, timeout: float, pongs: dict[str, bool]) -> bool:
         """Chooses the coordinator after a node has failed, and whether a write settles for a sloppy quorum.
 
         Returns whether the next attempt differs from the last, so that it needs no backoff.
         """
-        request, error = call.request, call.response
-        is_node_failure = error.code in NODE_FAILURES if isinstance(error, ServerError) else call.connection is not None
-        is_searching = request.strict_timeout is not None and not request.is_lookup
-        if not is_node_failure or not (is_searching or isinstance(error, ServerError)):
+        request, now, until = call.request, monotonic(), deadline - timeout / 2
+        if not call.has_node_failed or not (call.is_searching or isinstance(call.response, ServerError)):
             return False
         if self.pool.router.may_seek_majority(request):
-            call.next_node = await self.pool.find_coordinator(request, call.tried, until)
-        if not is_searching:
+            waits_until = max(until, now + (deadline - now) / 10)
+            call.next_node = await self.pool.find_coordinator(request, call.tried, waits_until, pongs)
+        if not call.is_searching:
             return False
         call.seeks_majority = call.next_node is not None and monotonic() < until
         if not call.seeks_majority:
-            request.strict_timeout = None
-        if call.next_node is None:
-            call.tried = ()
+            request.strict_timeout = math.inf if call.is_missed_by_majority else None
+            if call.next_node is None or request.is_lookup:
+                call.next_node, call.tried = call.last_resort, ()
         return True
 
-    def _strict_timeout(self, call: _Call, connection: Connection, until: float) -> float | None:
+    def _strict_timeout(self, call: _Call, connection: Connection, deadline: float, timeout: float) -> float | None:
         """Returns the timeout of a write's next attempt, or None unless that is strict in order to find a majority."""
         request, session, router = call.request, connection.session, self.pool.router
-        if request.is_lookup:
-            return None if request.strict_timeout is None else math.inf
         # A node of sloop 0.4 does not say that a refused write has left nothing behind.
-        may_be_refused = session.welcome.features & wire.LOOKUP or (request.operation and request.kind != wire.PATCH)
+        may_be_refused = session.welcome.features & wire.LOOKUP or request.kind != wire.PATCH
         if not may_be_refused or not router.may_seek_majority(request):
             return None
         # Only a minority of the replicas can be cut off from the majority.
         replicas = router.ring.replication_factor if router.ring else USUAL_REPLICAS
-        share = (until - monotonic()) / max(replicas // 2 + 1 - len(call.tried), 1)
-        return max(0.9 * share, MIN_STRICT_TIMEOUT + 4 * session.connect_time + len(request.tail) / COPY_BANDWIDTH)
+        budget = deadline - timeout / 2 - monotonic()
+        share = budget / max(replicas // 2 + 1 - len(call.tried), 1)
+        # The minimum must not take the time of the sloppy attempt.
+        minimum = min(MIN_STRICT_TIMEOUT, max(0.9 * budget, timeout / 10))
+        return max(0.9 * share, minimum + 4 * session.connect_time + len(request.tail) / COPY_BANDWIDTH)
 
     async def _attempt(
         self, calls: list[_Call], deadline: float, total_timeout: float, waits: bool, ping_timeout: float
@@ -332,8 +351,9 @@ class Core:
                         continue
                     groups.setdefault(call.connection, []).append(call)
                     if call.seeks_majority:
-                        until = deadline - total_timeout / 2
-                        call.request.strict_timeout = self._strict_timeout(call, call.connection, until)
+                        call.request.strict_timeout = self._strict_timeout(
+                            call, call.connection, deadline, total_timeout
+                        )
                     # An operation keeps its ID once an attempt may have applied. Until then, it gets a current one.
                     if call.writer is not None and not call.may_have_written:
                         call.request.operation = self.writers.next_id(call.writer)

@@ -26,10 +26,11 @@ from ._protocol import (
     LOOKUP,
     PROGRESS_REPORTS,
     TOO_MANY_CONNECTIONS,
+    WRITES,
     Request,
     handshake,
 )
-from ._routing import DIAL_WAIT, MAX_RECONNECT_DELAY, REDIAL_WAIT, Router, Target
+from ._routing import REDIAL_INTERVAL, Router, Target
 from ._session import PING_TIMEOUT, PORT_HINT, PROBE_DELAY, Exchange
 from ._types import Ring
 from .errors import AuthenticationError, ClientClosed, Error, ServerError, TLSError, Unavailable
@@ -102,6 +103,7 @@ class Pool:
         # The seed nodes to which searches are connecting, and until when they wait for them.
         self._dialing: set[Address] = set()
         self._seeds_awaited_until = -math.inf
+        self._seeds_dialed_at = -math.inf
         self._next_refresh = monotonic() + REFRESH_INTERVAL
         # The cluster ID from the first connection. A node at the same address may later belong to another cluster.
         self._cluster: int | None = None
@@ -135,13 +137,47 @@ class Pool:
                 held[target] = connection
                 return connection
 
-    async def find_coordinator(self, request: Request[Any], tried: Collection[str], until: float) -> str | None:
+    async def find_coordinator(
+        self, request: Request[Any], tried: Collection[str], until: float, pongs: dict[str, bool]
+    ) -> str | None:
         """Returns a node outside `tried` for a request that has missed its quorum, or None if none is left.
+
+        An idle connection may lead into a partition, where a write would get an unknown outcome, so the node has to
+        answer a ping first. The requests of a pipeline share the results in `pongs`.
+        """
+        while node := await self._connect_untried(request, tried, until):
+            if request.kind in WRITES and node not in pongs:
+                pongs[node] = await self._ping(request, node, until)
+            if pongs.get(node, True):
+                return node
+            tried = (*tried, node)
+        return None
+
+    async def _ping(self, request: Request[Any], node: str, until: float) -> bool:
+        """Returns whether a node answers `until` the given time."""
+        with self._mutex:
+            target = self.router.target_at(request, node)
+        with contextlib.suppress(Error):
+            if target and monotonic() < until and (connection := await self._take(target, until)):
+                is_interrupted = True
+                try:
+                    now = monotonic()
+                    exchange = Exchange([_commands.ping()], until - now, PING_TIMEOUT, now)
+                    await self._backend.exchange({connection: exchange})
+                    is_interrupted = False
+                    return not isinstance(exchange.responses[0], Error)
+                finally:
+                    self.release(connection, is_interrupted)
+        return False
+
+    async def _connect_untried(self, request: Request[Any], tried: Collection[str], until: float) -> str | None:
+        """Returns a connected node outside `tried`.
 
         Routing takes what is connected and seems up, but in a partition the replicas that seem down may be the
         majority. This connects to them and to the seed nodes, and waits for that at most `until` the given time.
         """
         router = self.router
+        dialed_with_ring = None
         while True:
             now = monotonic()
             with self._mutex:
@@ -151,23 +187,29 @@ class Pool:
                     return None
                 if node := router.best_connected(untried.__contains__):
                     return node
-                is_dialing = router.want_replicas(request, list(untried.values()), now)
-                is_dialing |= self._dial_seeds(now)
-                self._start_background_work(now)
+                # Once more when the ring arrives. Any further dials would keep it waiting for nodes that are down.
+                if dialed_with_ring != bool(replicas):
+                    dialed_with_ring = bool(replicas)
+                    router.want_replicas(request, untried.values(), now)
+                    self._dial_seeds(now)
+                    self._start_background_work(now)
+                is_dialing = any(router.is_awaited(name, now) for name in untried)
+                is_dialing |= bool(self._dialing) and now < self._seeds_awaited_until
                 if not is_dialing or now >= until:
                     # Another node may reach the replicas that this client does not. At most N nodes are tried in all.
                     is_exhausted = 0 < len(replicas) <= len(tried)
                     return None if is_exhausted else router.best_connected(lambda name: name not in tried)
             await self._backend.sleep(SEARCH_INTERVAL)
 
-    def _dial_seeds(self, now: float) -> bool:
-        """Connects to the seed nodes without a connection, unless that was tried recently. Returns whether to wait."""
-        if now >= self._seeds_awaited_until + MAX_RECONNECT_DELAY:
-            self._seeds_awaited_until = now + (DIAL_WAIT if self._seeds_awaited_until == -math.inf else REDIAL_WAIT)
+    def _dial_seeds(self, now: float) -> None:
+        """Connects to the seed nodes without a connection, unless that was tried recently."""
+        if now >= self._seeds_dialed_at + REDIAL_INTERVAL:
+            wait = self.router.dial_wait(self._seeds_dialed_at > -math.inf)
+            self._seeds_dialed_at = now
             for address in set(self.router.addresses()) - self._dialing:
+                self._seeds_awaited_until = now + wait
                 self._dialing.add(address)
                 self._backend.spawn_or_run(self._dial_seed(address))
-        return bool(self._dialing) and now < self._seeds_awaited_until
 
     async def _dial_seed(self, address: Address) -> None:
         try:
@@ -268,7 +310,7 @@ class Pool:
             if self.is_closed:
                 connection.close()
                 raise ClientClosed("the client is closed")
-            self.router.on_open(target, connection.endpoint.address)
+            self.router.on_open(target, connection.endpoint.address, connection.session.connect_time)
             connections = self._connections.setdefault(target, [])
             if connection.users or not connections:
                 connections.append(connection)

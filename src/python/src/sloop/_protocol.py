@@ -72,7 +72,7 @@ TOUCH, ADD = b"\0", b"\1"
 SET_FIELD, REMOVE_FIELD, ADD_TO_FIELD = b"\0", b"\1", b"\2"
 # The flag of a patch that clears the TTL.
 CLEAR_TTL = b"\2"
-_LOOK_UP = 8
+_LOOK_UP, _SEEKS_MAJORITY = 8, 16
 
 # Flags in responses.
 _HEDGED, _DEGRADED, _BEHIND_CONTEXT, _SATURATED, _HAS_NAMES, _HAS_FIELDS, _HAS_KEY_TTL = 1, 2, 4, 8, 16, 32, 64
@@ -94,12 +94,14 @@ PERMISSION_DENIED = 42
 INVALID_CURSOR = 50
 CURSOR_EXPIRED = 51
 CHANGES_DISABLED = 52
+DISK_FULL = 101
 SHUTTING_DOWN = 102
 TOO_MANY_CONNECTIONS = 103
 NO_MAJORITY = 104
 TOO_LATE = 105
 OPERATION_TOO_OLD = 108
 QUORUM_NOT_MET = 200
+WAL_FAILED = 201
 OPERATION_TOO_OLD_ON_RETRY = 206
 
 _ERROR_CLASSES = {
@@ -196,7 +198,11 @@ class Request(Generic[T]):
                 body += _SEND_TIME.pack(int(1000 * now) & 0xFFFFFFFF, 0)
             if age_ms > 0:
                 body += U32.pack(age_ms)
-            body += bytes([self.mode[0] | _LOOK_UP]) if self.is_lookup else self.mode
+            if self.kind == PATCH:
+                seeks_majority = self.strict_timeout is not None
+                body += bytes([self.mode[0] | _LOOK_UP * self.is_lookup | _SEEKS_MAJORITY * seeks_majority])
+            else:
+                body += self.mode
             if self.operation is not None:
                 body += bytes16(self.operation)
         return _HEADER.pack(9 + len(body) + len(self.tail), request_id, self.kind) + body + self.tail

@@ -21,6 +21,8 @@ MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY = 0.1, 5.0
 CORE_BACKOFF = 30.0
 # How long a write that looks for a majority waits for a new connection, and for one to a node that has failed before.
 DIAL_WAIT, REDIAL_WAIT = 0.5, 0.1
+# How often such writes connect to a node at most. They ignore its backoff, during which it may have come back.
+REDIAL_INTERVAL = MIN_RECONNECT_DELAY
 # How many nodes from the ring to try, if no seed node responds.
 MAX_FALLBACK_ADDRESSES = 8
 # Shorter round trips occur within one site, and count as equal.
@@ -48,7 +50,9 @@ class _Health:
     avoid_until: float = -math.inf
     full_until: float = -math.inf
     is_connecting: bool = False
-    awaited_until: float = -math.inf
+    dialed_at: float = -math.inf
+    connect_time: float = 0.0
+    """The duration of the latest handshake."""
     rtt: float = math.inf
     """The lowest sample since the last failure. Queueing only adds to a sample, so this part is due to distance."""
 
@@ -129,12 +133,21 @@ class Router:
 
         return min((target.node for target in self._open if is_eligible(target.node)), key=rank, default=None)
 
-    def want_replicas(self, request: Request[Any], replicas: list[RingNode], now: float) -> bool:
-        """Asks for connections to some replicas, and returns whether one of them is worth waiting for."""
+    def want_replicas(self, request: Request[Any], replicas: Collection[RingNode], now: float) -> None:
+        """Asks for connections to some replicas, even during their backoff."""
         for node in replicas:
-            self._want(self._exact_target(request, node), _advertised(node), now)
-        healths = [self._health[node.name] for node in replicas]
-        return any(health.is_connecting and now < health.awaited_until for health in healths)
+            if now >= self._health[node.name].dialed_at + REDIAL_INTERVAL:
+                self._want(self._exact_target(request, node), _advertised(node), now, ignores_backoff=True)
+
+    def is_awaited(self, name: str, now: float) -> bool:
+        """Returns whether a connection to a node is being opened, and is still worth waiting for."""
+        health = self._health[name]
+        return health.is_connecting and now < health.dialed_at + self.dial_wait(health.failures > 0)
+
+    def dial_wait(self, is_redial: bool) -> float:
+        """Returns how long a search waits for a new connection, which needs a handshake and the ring."""
+        connect_time = max((health.connect_time for health in self._health.values()), default=0)
+        return 2 * connect_time + (REDIAL_WAIT if is_redial else DIAL_WAIT)
 
     def _exact_target(self, request: Request[Any], node: RingNode) -> Target:
         partition = partition_of(request.key, self.ring.partitions) if self.ring else 0
@@ -154,11 +167,12 @@ class Router:
             addresses += others[:MAX_FALLBACK_ADDRESSES]
         return addresses
 
-    def on_open(self, target: Target, address: Address) -> None:
+    def on_open(self, target: Target, address: Address, connect_time: float = 0) -> None:
         self._open.setdefault(target, address)
         self._names[address] = target.node
         health = self._health[target.node]
         health.failures = 0
+        health.connect_time = connect_time
         health.avoid_until = -math.inf
         self._routes.clear()
 
@@ -264,15 +278,17 @@ class Router:
             if node.name not in connected and self._want(Target(node.name, 0), _advertised(node), now):
                 return
 
-    def _want(self, target: Target, address: Address | None, now: float) -> bool:
+    def _want(self, target: Target, address: Address | None, now: float, ignores_backoff: bool = False) -> bool:
         """Asks for a connection, one at a time for each node. Returns whether one is being opened."""
         health = self._health[target.node]
-        is_allowed = now >= max(health.connect_after, self._misassigned.get(target, -math.inf))
+        is_allowed = (ignores_backoff or now >= health.connect_after) and now >= self._misassigned.get(
+            target, -math.inf
+        )
         if self.is_full(target.node, now) and any(other.node == target.node for other in self._open):
             is_allowed = False
         if address and is_allowed and not health.is_connecting and 0 < len(self._open) < MAX_TARGETS:
             health.is_connecting = True
-            health.awaited_until = now + (REDIAL_WAIT if health.failures else DIAL_WAIT)
+            health.dialed_at = now
             self.wanted.append((target, address))
         # A node that has failed before may not respond, so the next replica is connected too.
         return health.is_connecting and not health.failures

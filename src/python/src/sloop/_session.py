@@ -89,8 +89,6 @@ class Session:
         self.address = address
         self.is_ready = False
         self.is_closed = False
-        # Whether the session was closed because a ping timed out.
-        self.is_unresponsive = False
         # Whether the node has announced its shutdown, after which it starts no request that it has not answered.
         self._is_shut_down = False
         # The duration of the handshakes, which is an upper bound of the round-trip time.
@@ -195,7 +193,6 @@ class Session:
             expected_at = max(sent_at, self.active_at) + self.connect_time + undelivered / MIN_BANDWIDTH
             due = expected_at + timeout
             if now >= due:
-                self.is_unresponsive = True
                 self.close("the node stopped responding")
             # The change feed does not wait for the longer ping timeouts of other tasks that share the connection.
             for exchange in [each for each in self._exchanges if each.requests[0].is_for_feed]:

@@ -236,7 +236,16 @@ fn patch() -> BoxedStrategy<Request> {
         write_options(),
     )
         .prop_map(|(key, changes, (ttl, is_restore), operation, options)| {
-            Request::Patch(Patch { key, changes, ttl, is_restore, is_lookup: options.retry, operation, options })
+            Request::Patch(Patch {
+                key,
+                changes,
+                ttl,
+                is_restore,
+                is_lookup: options.retry,
+                seeks_majority: options.strict,
+                operation,
+                options,
+            })
         })
         .boxed()
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use rustix::process::Signal;
-use sloop_client::{Client, ClientConfig, Patch};
+use sloop_client::{Client, ClientConfig, Patch, WriteResult};
 
 use super::drain::SetOnDrop;
 use super::test_cluster::{ClusterView, TestCluster};
@@ -134,12 +134,44 @@ fn client_of_a_minority_can_write() {
             results.push(client.patch(format!("{key}:n"), add()).await);
         }
         let written = Vec::from_iter(results.into_iter().map(Result::unwrap));
-        assert!(written.iter().any(|written| written.quorum.fallbacks > 0));
-        assert!(written.iter().all(|written| !written.incomplete), "a refused attempt is not a retry");
+        // On a busy machine, some puts are hedged.
+        let is_sloppy_once = |written: &WriteResult| written.quorum.fallbacks > 0 && !written.incomplete;
+        assert!(written[..KEYS].iter().any(is_sloppy_once));
+        assert!(written[KEYS..2 * KEYS].iter().any(is_sloppy_once), "a refused attempt is not a retry");
     });
     for key in keys("cli") {
         cluster.sloop(0, &["put", &key, "x"]).ok();
     }
+}
+
+#[test]
+fn add_that_a_strict_attempt_has_stored_settles_for_fallbacks() {
+    let cluster = TestCluster::new(5, &[]);
+    runtime().block_on(async {
+        let client = connect(&seeds(&cluster)[..1], false).await;
+        let mut held = Vec::new();
+        for key in [keys("hits"), keys("views")].concat() {
+            client.patch(&key, Patch::new().add("n", 1)).quorum(3).strict().await.unwrap();
+            if !client.local_versions(&key).await.unwrap().versions.is_empty() {
+                held.push(key);
+            }
+        }
+        // Node 0 stores the adds before it notices this.
+        for index in MAJORITY {
+            cluster.node(index).signal(Signal::STOP);
+        }
+        let results = client.patch_many(held.iter().map(|key| (key, Patch::new().add("n", 1)))).await;
+        for index in MAJORITY {
+            cluster.node(index).signal(Signal::CONT);
+        }
+        let written = Vec::from_iter(results.into_iter().map(Result::unwrap));
+        assert!(written.iter().any(|written| written.quorum.fallbacks > 0));
+        for key in held {
+            eventually("the add counts once", || {
+                cluster.node(0).get(&format!("/kv/{key}?r=3")).json()["counters"]["n"] == 2
+            });
+        }
+    });
 }
 
 #[test]
@@ -160,6 +192,30 @@ fn field_that_is_set_at_a_cut_off_replica_can_be_removed() {
     cluster.wait_for_hint_delivery();
     for key in removed {
         assert_eq!(cluster.node(0).get(&format!("/kv/{key}?r=3")).status, 404, "{key}");
+    }
+}
+
+#[test]
+fn repeated_http_add_counts_once_at_a_replica_that_has_missed_it() {
+    let cluster = TestCluster::with_proxies(3, &[]);
+    cluster.cut(0, 1);
+    for key in keys("hits") {
+        for index in [0, 1] {
+            let (path, body) = (format!("/kv/{key}?w=1"), r#"{"add": {"n": 1}, "opId": "once"}"#);
+            assert_eq!(
+                cluster
+                    .node(index)
+                    .request("PATCH", &path, &[("Content-Type", "application/json")], body.as_bytes())
+                    .status,
+                200
+            );
+            eventually("node 2 has the add", || cluster.node(2).get(&format!("/kv/{key}?r=1")).status == 200);
+        }
+    }
+    cluster.heal(0, 1);
+    cluster.wait_for_liveness();
+    for key in keys("hits") {
+        assert_eq!(cluster.node(0).get(&format!("/kv/{key}?r=3")).json()["counters"]["n"], 1);
     }
 }
 

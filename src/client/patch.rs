@@ -35,7 +35,7 @@ impl Patch {
         self.with(name.as_ref(), Ok(FieldChange::Remove))
     }
 
-    /// Adds to a counter, which starts at 0 and wraps around. An acknowledged add counts exactly once, and one
+    /// Adds to a counter, which starts at 0 and must not overflow. An acknowledged add counts exactly once, and one
     /// with an unknown outcome at most once.
     pub fn add(self, name: impl AsRef<str>, amount: i64) -> Patch {
         self.with(name.as_ref(), Ok(FieldChange::Add(amount)))

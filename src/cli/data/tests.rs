@@ -526,7 +526,7 @@ async fn patch_renews_and_clears_the_ttl_of_its_key() {
     assert!(first.is_some() && expiry().await > first);
     assert!(shell.get(&["k", "--verbose"]).await.unwrap().notes[1].starts_with("the fields expire at"));
     let versions = stdout(shell.siblings(&["k"]).await);
-    assert!(versions.contains("\tTTL of the key\texpires") && versions.contains("\tn removed"), "{versions}");
+    assert!(versions.contains("\tTTL of the key\texpires") && !versions.contains("\tn"), "{versions}");
     shell.patch("k --ttl never").await;
     assert_eq!(expiry().await, None);
     assert!(stdout(shell.siblings(&["k"]).await).contains("\tTTL cleared"));

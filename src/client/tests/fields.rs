@@ -26,7 +26,7 @@ async fn patch_changes_only_what_it_names() {
     client.patch("k", Patch::new().remove("c")).await.unwrap();
     assert!(client.get("k").await.unwrap().is_absent());
     let versions = client.local_versions("k").await.unwrap().versions;
-    assert_eq!(versions.len(), 3, "the receipt of the patch, and two removed counters");
+    assert_eq!(versions.len(), 1, "only the receipt of the patch is left");
 }
 
 #[tokio::test]
@@ -55,9 +55,12 @@ async fn fields_and_counters_expire_with_their_key() {
     let (_node, client) = start_node().await;
     client.patch("k", Patch::new().set("a", "1").add("n", 5)).ttl(2 * HOUR).await.unwrap();
     tokio::time::advance(HOUR).await;
+    // The jump ends a connection that has a ping in flight, which only a get recovers from.
+    assert_eq!(client.get("k").await.unwrap().counters()["n"], 5);
     client.patch("k", Patch::new()).ttl(3 * HOUR).await.unwrap();
     let renewed = client.get("k").await.unwrap().fields_expire_at().unwrap();
     tokio::time::advance(2 * HOUR).await;
+    assert_eq!(client.get("k").await.unwrap().counters()["n"], 5);
     client.patch("k", Patch::new().set("b", "2")).await.unwrap();
     let entry = client.get("k").await.unwrap();
     assert_eq!(

@@ -182,6 +182,11 @@ async fn assert_matches_client<T: 'static>(
     };
     // The client sets this to the time after which it will hedge.
     expected.options_mut().unwrap().send_time.as_mut().unwrap().max_delay_ms = 0;
+    // The generator makes one attempt, so it skips the client's search for a majority.
+    if let Some(options) = expected.options_mut().filter(|options| options.strict) {
+        options.strict = false;
+        options.timeout_ms *= 4;
+    }
 
     let mut out = vec![];
     codec.open(&mut out);

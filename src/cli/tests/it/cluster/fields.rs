@@ -115,7 +115,7 @@ fn add_that_a_remove_has_not_seen_counts_alone() {
     eventually("the partition is noticed", || cluster.status_text(1).matches(" is down").count() == 2);
     patch(cluster.node(1), "k?w=1", json!({"add": {"n": 1}}));
     // An add that cannot be acknowledged is not stored either, so its client can resend it elsewhere.
-    assert_eq!(try_patch(cluster.node(1), "k", json!({"add": {"n": 50}})).status, 504);
+    assert_eq!(try_patch(cluster.node(1), "k", json!({"add": {"n": 50}})).json()["mayHaveWritten"], false);
     patch(cluster.node(0), "k", json!({"remove": ["n"]}));
     patch(cluster.node(0), "k", json!({"add": {"n": 1}}));
 

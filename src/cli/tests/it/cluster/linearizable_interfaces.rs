@@ -33,14 +33,14 @@ fn http_tells_refusals_from_unknown_outcomes() {
     assert!(matches!(failed.status, 503 | 504), "{failed:?}");
     assert_eq!(failed.json()["mayHaveWritten"], failed.status == 504);
 
-    // An ordinary key has no status of its own for an unknown outcome.
-    let (unknown, nothing) = ("may still take effect", "Nothing was written");
+    // A write of an ordinary key that cannot reach its quorum is not stored.
+    let nothing = "othing was written";
     let put = |path| cluster.node(0).request("PUT", path, &[], b"bob");
     let [missed, impossible] = ["/kv/k?deadline_ms=300", "/kv/k?w=9"].map(put);
-    assert_error(&missed, 503, unknown);
+    assert_error(&missed, 503, nothing);
     assert_error(&impossible, 400, nothing);
-    assert!(missed.json()["mayHaveWritten"] == true && impossible.json()["mayHaveWritten"] == false);
-    cluster.sloop(0, &["put", "k", "bob", "--deadline", "1s"]).expect_error(5, unknown);
+    assert!(missed.json()["mayHaveWritten"] == false && impossible.json()["mayHaveWritten"] == false);
+    cluster.sloop(0, &["put", "k", "bob", "--deadline", "1s"]).expect_error(5, nothing);
     cluster.sloop(0, &["del", "k", "--quorum", "9"]).expect_error(5, nothing);
     sloop(&["put", "k", "bob", "--addr", "127.0.0.1:1"]).run().expect_error(5, nothing);
 

@@ -38,6 +38,7 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
     let Some(limit) = limit.filter(|_| quorum.replicas < replication.r || is_local) else { return Ok(()) };
     let is_fresh = match quorum.staleness_ms {
         Some(staleness_ms) => staleness_ms <= limit,
+        None if model.nodes.len() <= usize::from(quorum.n) => false,
         // A fallback voids the reply's bound, but the limit still holds for the writes that replicas have acknowledged.
         None => {
             let key_model = model.key_of(call).1;

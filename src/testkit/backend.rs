@@ -13,7 +13,7 @@ use sloop_replication::shard::ShardConfig;
 use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{Features, Limits, SUPPORTED_VERSIONS, Welcome};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
-use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Outcome, RingMap, validate_batch};
+use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Outcome, RingMap, ServerError, validate_batch};
 use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
 use tokio::sync::{Mutex, oneshot};
@@ -121,6 +121,13 @@ impl Backend {
         if self.layout.is_some() {
             let batched = matches!(request, ClientRequest::Batch(_));
             self.received.extend(request.keys().map(|key| (target, key.clone(), batched)));
+        }
+        // A ping has no quorum, and a client sends one before it takes a write to the next node.
+        let misses_quorum = |fault: &Fault| {
+            matches!(fault, Fault::Reject(ServerError::QuorumNotMet { .. } | ServerError::NoMajority { .. }))
+        };
+        if matches!(request, ClientRequest::Ping) && self.faults.front().is_some_and(misses_quorum) {
+            return self.respond(target, request);
         }
         match self.faults.pop_front() {
             None | Some(Fault::None) => self.respond(target, request),

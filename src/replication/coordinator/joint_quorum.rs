@@ -11,7 +11,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
 
-use super::local_write::WriteSpec;
+use super::write_spec::WriteSpec;
 use crate::quorum::{Quorum, QuorumStatus, Quorums};
 use crate::ring::{Layout, View};
 

@@ -10,29 +10,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sloop_wire::message::{Patch, QuorumReport, Reply, ServerError, VersionLimit, WriteResult};
-use sloop_wire::ring::Partition;
 use sloop_wire::types::{Dot, DotList, Key, WallTime};
 
 use super::context::{Progress, RequestContext};
+use super::write_spec::WriteSpec;
 use crate::causality::{
     AppliedPatch, CreatedVersion, PatchWrite, Replaced, Replacement, Version, VersionSet, Write, WriteEnvironment,
 };
 use crate::ids::Lsn;
 use crate::io::Mutation;
 use crate::state::ShardState;
-
-/// The key of a write and its consistency options.
-#[derive(Clone, Debug)]
-pub(super) struct WriteSpec {
-    pub(super) key: Key,
-    pub(super) partition: Partition,
-    /// The requested W, or 0 for the layout's default.
-    pub(super) requested_quorum: u8,
-    /// Whether the client has ruled out a sloppy quorum.
-    pub(super) strict: bool,
-    /// For a blind write, the number of replicas whose versions it replaces. With fewer than W, it is degraded.
-    pub(super) replicas_read: Option<u8>,
-}
 
 /// A write that this node has appended to its WAL, or an earlier attempt that a retry has found there.
 #[derive(Debug)]

@@ -27,6 +27,7 @@ pub(super) mod staleness;
 mod pending_page;
 mod list;
 mod changes;
+mod write_spec;
 mod write;
 mod reach;
 mod local_write;

@@ -12,9 +12,9 @@ use sloop_wire::types::NodeId;
 use super::context::{Progress, RequestContext};
 use super::fanout::Fanout;
 use super::joint_quorum::{Nodes, can_form_quorum};
-use super::local_write::WriteSpec;
 use super::responses::Responses;
 use super::write::PendingWrite;
+use super::write_spec::WriteSpec;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::QuorumStatus;
 use crate::state::ShardState;
@@ -62,7 +62,7 @@ impl Probe {
         Probe { write, contacts, pinged: Nodes::new(), failed: Nodes::new() }
     }
 
-    /// Pings the holders that are in doubt. This is repeated, because the layout and the links may change.
+    /// Pings the holders that are not known to respond. This is repeated, because the layout and the links may change.
     pub(super) fn poll(&mut self, cx: &mut RequestContext) -> Progress {
         let progress = self.check(cx);
         if progress != Progress::Pending {

@@ -16,9 +16,10 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Dot, DotList, Key, OperationId, Value, WallTime};
 
 use super::context::{Progress, RequestContext};
-use super::local_write::{LocalWrite, WriteSpec};
+use super::local_write::LocalWrite;
 use super::responses::Responses;
 use super::timestamp::{protected_range, timestamp};
+use super::write_spec::WriteSpec;
 use crate::causality::{Context, ContextKey, Operation, Replacement, Supersedes, Version, VersionSet, Write};
 use crate::ids::ClusterVersion;
 use crate::io::Cached;

@@ -149,6 +149,11 @@ impl Context {
         &self.history
     }
 
+    /// Returns what a write with the context leaves in place of the sums and the TTL, unless that did not fit.
+    pub fn removals(&self) -> Option<&Removals> {
+        self.removals.as_ref()
+    }
+
     /// Returns the dots that a read with this context has to reflect.
     pub fn into_required(mut self) -> CausalHistory {
         for dot in self.awaited {

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use sloop_replication::causality::{CausalHistory, CounterFloor, Removals, Version, VersionSet};
+use sloop_replication::causality::{CausalHistory, Context, CounterFloor, Removals, Version, VersionSet};
 use sloop_replication::ids::Lsn;
 use sloop_replication::io::{Append, Mutation};
+use sloop_wire::message::{ReadResult, Reply};
 use sloop_wire::types::{ActorId, Dot, Key};
 
 use super::collection::expiry_with_key;
@@ -28,6 +29,9 @@ impl Invariant for Fields {
             Observation::Appended { node, append, view, is_new: true } => {
                 let knows_time = view.clock.offset_ms.is_some() && view.clock.uncertainty.ahead_ms == 0;
                 self.appends.insert((node, append.key.clone(), append.lsn), knows_time);
+            }
+            Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => {
+                return check_context(model, call.key(), result);
             }
             Observation::Restarted { node, .. } => self.appends.retain(|(other, ..), _| *other != node),
             Observation::Durable { node, append: Append { lsn, key, mutation: Mutation::Merge { merged, .. } } } => {
@@ -72,6 +76,25 @@ impl Fields {
         }
         Ok(())
     }
+}
+
+/// Checks that a context with counters has the floors of a replica that has seen the same writes. A coordinator that
+/// lacks them would otherwise drop them for good, which shows only if their sums have been extended meanwhile.
+fn check_context(model: &Model, key: &Key, result: &ReadResult) -> CheckResult {
+    if result.siblings.iter().all(|sibling| sibling.count().is_none()) {
+        return Ok(());
+    }
+    let context = Context::decode_unverified(&result.context).expect("nodes encode valid contexts");
+    let carried = context.removals().map_or(&[][..], Removals::floors);
+    let copies = model.nodes.iter().filter_map(|node| node.data.get(key));
+    for versions in copies.filter(|versions| versions.history() == context.history()) {
+        for floor in Removals::stored_in(versions.as_slice()).floors() {
+            if !carried.iter().any(|other| (other.actor, other.start) == (floor.actor, floor.start) && other >= floor) {
+                return fail_on_key(key, format!("the context of a get lacks {floor:?}"));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Checks that a patch keeps no value that had expired when it was written. A renewal would bring such a field back.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use sloop_replication::causality::{CausalHistory, Context, CounterFloor, Removals, Version, VersionSet};
+use sloop_replication::causality::{CausalHistory, Context, CounterFloor, KeyTtl, Removals, Version, VersionSet};
 use sloop_replication::ids::Lsn;
 use sloop_replication::io::{Append, Mutation};
 use sloop_wire::message::{ReadResult, Reply};
@@ -39,6 +39,7 @@ impl Invariant for Fields {
                 let Some(knows_time) = self.appends.remove(&(node, key.clone(), *lsn)) else { return Ok(()) };
                 let Some(before) = model.nodes[node].data.get(key) else { return Ok(()) };
                 self.record_removed(key, before, merged);
+                check_survivors(node, key, before, merged)?;
                 if knows_time {
                     check_expired(node, key, before, merged)?;
                 }
@@ -92,6 +93,23 @@ fn check_context(model: &Model, key: &Key, result: &ReadResult) -> CheckResult {
             if !carried.iter().any(|other| (other.actor, other.start) == (floor.actor, floor.start) && other >= floor) {
                 return fail_on_key(key, format!("the context of a get lacks {floor:?}"));
             }
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a write which sets no TTL leaves one to the fields that were written along with the key's.
+fn check_survivors(node: NodeIndex, key: &Key, before: &VersionSet, after: &VersionSet) -> CheckResult {
+    let is_cleared = Removals::stored_in(after.as_slice()).ttls().iter().any(|ttl| ttl.lifetime.until == KeyTtl::NEVER);
+    let lifetimes = before.as_slice().iter().filter(|version| version.key_ttl().is_some());
+    let Some(generation) = lifetimes.map(|version| version.logical_time >> 32).min() else { return Ok(()) };
+    if is_cleared || after.as_slice().iter().any(|version| version.key_ttl().is_some()) {
+        return Ok(());
+    }
+    for (version, _) in before.with_values().filter(|(version, _)| after.contains(version.dot)) {
+        let expiries = [before, after].map(|versions| expiry_with_key(versions, version));
+        if version.logical_time >> 32 <= generation && matches!(expiries, [Some(_), None]) {
+            return fail_on_key(key, format!("a write on n{node} takes the TTL from {version:?}"));
         }
     }
     Ok(())

@@ -96,9 +96,12 @@ impl SlownessDetector {
         self.version
     }
 
-    /// Returns whether to ping a member: to tell it of a change, or because its own announcement is about to expire.
+    /// Returns whether to ping a member: to tell it of a change, to learn whether it has begun to lag along with this
+    /// node, or because its own announcement is about to expire.
     pub(super) fn needs_packet(&self, now: Instant, node: NodeId) -> bool {
+        let is_deciding = self.excessive_since.is_some_and(|since| now.since(since) < LAG_PERIOD);
         now < self.announce_until
+            || (is_deciding && self.peers.iter().any(|(other, _)| *other == node))
             || self.slow_peers.get(&node).is_some_and(|(heard_at, _)| now.since(*heard_at) > PEER_COOLDOWN / 2)
     }
 

@@ -107,7 +107,7 @@ pub struct Context {
     /// The operations that created those versions.
     pub(super) visible: SmallVec<[VisibleOperation; 1]>,
     /// Dots that a read with the context waits for, but that a write with it does not replace.
-    pub(super) awaited: Vec<Dot>,
+    pub(super) awaited: Box<[Dot]>,
     /// What a write with the context leaves in place of the sums and the TTL that were read. `None` if that did not fit
     /// into the token, which then serves only for reads.
     pub(super) removals: Option<Removals>,
@@ -118,7 +118,7 @@ pub struct Context {
 impl Default for Context {
     fn default() -> Context {
         let (history, visible, removals) = (CausalHistory::default(), SmallVec::new(), Some(Removals::default()));
-        Context { history, logical_time: 0, visible, awaited: Vec::new(), removals, last_write: WallTime(0) }
+        Context { history, logical_time: 0, visible, awaited: Box::default(), removals, last_write: WallTime(0) }
     }
 }
 
@@ -193,20 +193,21 @@ impl Context {
         }
         let history = fit_in_token(&history, duplicates).into_owned();
         let visible = smallvec![VisibleOperation { operation, is_retry: true }];
-        Context { history, logical_time, visible, awaited: Vec::new(), removals, last_write }
+        Context { history, logical_time, visible, awaited: Box::default(), removals, last_write }
     }
 
     /// Makes reads wait for the last dot of each actor that `versions` has replaced. These stand in for a replaced
     /// write whose own dot is no longer known. The client has not read them, and they may still be live elsewhere.
     #[must_use]
-    pub fn awaiting_replaced_dots(mut self, versions: &VersionSet) -> Context {
+    pub fn awaiting_replaced_dots(self, versions: &VersionSet) -> Context {
         let actors = versions.history().ranges().chunk_by(|left, right| left.actor == right.actor);
+        let mut awaited = self.awaited.into_vec();
         for ranges in actors.take(MAX_CLOCK_ENTRIES) {
             let actor = ranges[0].actor;
             let counters = ranges.iter().rev().flat_map(|range| (range.after + 1..=range.through).rev());
-            self.awaited.extend(counters.map(|counter| Dot { actor, counter }).find(|dot| !versions.contains(*dot)));
+            awaited.extend(counters.map(|counter| Dot { actor, counter }).find(|dot| !versions.contains(*dot)));
         }
-        self
+        Context { awaited: awaited.into(), ..self }
     }
 
     /// Encodes the context as an authenticated token for a client.
@@ -387,7 +388,7 @@ fn get_entries(input: &mut &[u8], format: u8) -> Option<Context> {
         FORMAT_FOR_READS => None,
         _ => Some(Removals::default()),
     };
-    Some(Context { history, logical_time, visible, awaited, removals, last_write })
+    Some(Context { history, logical_time, visible, awaited: awaited.into(), removals, last_write })
 }
 
 /// Reads a count followed by that many entries of `bytes` bytes each. Returns `None` if the count exceeds `max` or the

@@ -13,7 +13,7 @@
 //! field    = 1 u8 (a value) or 2 u8 (a counter), name length u16, name
 //!          | 3 u8 (a removed counter), name length u16, name, length varint, entries
 //!          | 4 u8 (the key's lifetime), since varint, until varint
-//!          | 5 u8 (a sum), name length u16, name, start varint, started at varint, total
+//!          | 5 u8 (a sum), name length u16, name, start varint, written_at minus started at varint, total
 //!          | 6 u8, removals; further kinds can extend the format
 //! total    = an i128 in 1 to 19 bytes (zigzag, then LEB128)
 //! removals = count varint, actors in order (actor u64, count varint, floors in order);
@@ -202,7 +202,7 @@ fn put_version(out: &mut impl BufMut, version: &Version) {
     put_varint(out, written_at.0);
     put_varint(out, *logical_time);
     if let Some(extras) = extras {
-        put_extras(out, extras);
+        put_extras(out, extras, *written_at);
     }
     if let Some(value) = value {
         put_value(out, value);
@@ -215,7 +215,7 @@ fn put_value(out: &mut impl BufMut, value: &Value) {
     out.put_slice(value.as_bytes());
 }
 
-fn put_extras(out: &mut impl BufMut, extras: &VersionExtras) {
+fn put_extras(out: &mut impl BufMut, extras: &VersionExtras, written_at: WallTime) {
     let VersionExtras { expires_at, operation, replaced, replicas_read, register, field, marker, .. } = extras;
     if let Some(expires_at) = expires_at {
         put_varint(out, expires_at.0);
@@ -237,11 +237,11 @@ fn put_extras(out: &mut impl BufMut, extras: &VersionExtras) {
         put_register(out, register);
     }
     if let Some(field) = field {
-        put_stored_field(out, field, marker.as_deref());
+        put_stored_field(out, field, marker.as_deref(), written_at);
     }
 }
 
-fn put_stored_field(out: &mut impl BufMut, field: &Field, marker: Option<&Marker>) {
+fn put_stored_field(out: &mut impl BufMut, field: &Field, marker: Option<&Marker>, written_at: WallTime) {
     match marker {
         None => {
             out.put_u8(if field.is_counter { COUNTER } else { VALUE });
@@ -261,7 +261,7 @@ fn put_stored_field(out: &mut impl BufMut, field: &Field, marker: Option<&Marker
             out.put_u8(SUM);
             put_bytes16(out, field.name.as_bytes());
             put_varint(out, *start);
-            put_varint(out, started_at.0);
+            put_varint(out, written_at.0.wrapping_sub(started_at.0));
             put_total(out, *total);
         }
         Some(Marker::Removals(removals)) => {
@@ -336,7 +336,11 @@ fn get_total(from: &mut Reader) -> Result<i128> {
     Err(unknown_tag("length of a total", u128::BITS.div_ceil(7)))
 }
 
-fn get_stored_field(from: &mut Reader, has_value: bool) -> Result<(Option<Field>, Option<Box<Marker>>)> {
+fn get_stored_field(
+    from: &mut Reader,
+    has_value: bool,
+    written_at: WallTime,
+) -> Result<(Option<Field>, Option<Box<Marker>>)> {
     let kind = from.u8("kind of field")?;
     let name = if matches!(kind, KEY_TTL | REMOVALS) { "" } else { from.str("field name", MAX_FIELD_NAME_BYTES)? };
     let field = Field { name: name.into(), is_counter: matches!(kind, COUNTER | REMOVED_COUNTER | SUM | REMOVALS) };
@@ -346,7 +350,7 @@ fn get_stored_field(from: &mut Reader, has_value: bool) -> Result<(Option<Field>
         KEY_TTL if !has_value => Marker::KeyTtl(get_lifetime(from)?),
         SUM => Marker::Sum(Sum {
             start: from.varint("start")?,
-            started_at: WallTime(from.varint("started at")?),
+            started_at: WallTime(written_at.0.wrapping_sub(from.varint("age of the sum")?)),
             total: get_total(from)?,
         }),
         REMOVALS if !has_value => Marker::Removals(get_removals(from)?),
@@ -436,16 +440,17 @@ fn get_register(from: &mut Reader) -> Result<Register> {
 fn get_version(from: &mut Reader) -> Result<Version> {
     let dot = Dot { actor: ActorId(from.u64("actor")?), counter: from.varint("counter")? };
     let flags = from.u8("version flags")?;
+    let written_at = WallTime(from.varint("written at")?);
     Ok(Version {
         dot,
-        written_at: WallTime(from.varint("written at")?),
+        written_at,
         logical_time: from.varint("logical time")?,
-        extras: if flags & !HAS_VALUE == 0 { None } else { get_extras(from, flags)?.boxed() },
+        extras: if flags & !HAS_VALUE == 0 { None } else { get_extras(from, flags, written_at)?.boxed() },
         value: if flags & HAS_VALUE == 0 { None } else { Some(get_value(from)?) },
     })
 }
 
-fn get_extras(from: &mut Reader, flags: u8) -> Result<VersionExtras> {
+fn get_extras(from: &mut Reader, flags: u8, written_at: WallTime) -> Result<VersionExtras> {
     let expires_at = if flags & HAS_EXPIRY == 0 { None } else { Some(WallTime(from.varint("expires at")?)) };
     let operation = if flags & HAS_OPERATION == 0 { None } else { Some(get_operation(from)?) };
     let count = if flags & HAS_REPLACED == 0 { 0 } else { from.u8("replaced operations")? };
@@ -456,7 +461,7 @@ fn get_extras(from: &mut Reader, flags: u8) -> Result<VersionExtras> {
     let replicas_read = if flags & HAS_REPLICAS_READ == 0 { 0 } else { from.u8("replicas read")? };
     let register = if flags & HAS_REGISTER == 0 { None } else { Some(Box::new(get_register(from)?)) };
     let (field, marker) =
-        if flags & HAS_FIELD == 0 { (None, None) } else { get_stored_field(from, flags & HAS_VALUE != 0)? };
+        if flags & HAS_FIELD == 0 { (None, None) } else { get_stored_field(from, flags & HAS_VALUE != 0, written_at)? };
     Ok(VersionExtras {
         expires_at,
         operation,
@@ -477,6 +482,9 @@ fn get_operation(from: &mut Reader) -> Result<Operation> {
 #[inline(always)]
 fn get_value(from: &mut Reader) -> Result<Value> {
     let length = from.varint_count("value", MAX_VALUE_BYTES, 1)?;
+    if length == 0 {
+        return Ok(Value::default());
+    }
     let value = from.take("value", length)?;
     Ok(Value::new(from.to_bytes(value))?)
 }

@@ -25,7 +25,10 @@ impl VersionSet {
             return siblings;
         }
         let removals = Removals::stored_in(&self.versions);
-        counters.sort_by_key(|version| (version.field(), version.sum().is_some(), version.written_at));
+        counters.sort_by(|left, right| {
+            let order = |version: &Version| (version.sum().is_some(), version.written_at);
+            left.field().cmp(&right.field()).then_with(|| order(left).cmp(&order(right)))
+        });
         for versions in counters.chunk_by(resets::is_same_field) {
             let (older, sums) = versions.split_at(versions.partition_point(|version| version.sum().is_none()));
             let (older_count, mut latest) = older_count(older, expiries.passed_by(now));

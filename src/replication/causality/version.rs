@@ -130,10 +130,12 @@ impl Version {
     pub fn bytes(&self) -> usize {
         const FIXED: usize = 48;
         let value = self.value.as_ref().map_or(0, Value::len);
-        let operation = self.operation().map_or(0, |operation| operation.id.as_bytes().len() + 8);
-        let register = self.register().map_or(0, Register::bytes);
-        let field = self.field().map_or(0, |field| field.name.len() + self.marker().map_or(0, Marker::bytes));
-        FIXED + field + value + operation + 8 * self.replaced().len() + register
+        let Some(extras) = &self.extras else { return FIXED + value };
+        let operation = extras.operation.as_ref().map_or(0, |operation| operation.id.as_bytes().len() + 8);
+        let register = extras.register.as_deref().map_or(0, Register::bytes);
+        let marker = extras.marker.as_deref().map_or(0, Marker::bytes);
+        let field = extras.field.as_ref().map_or(0, |field| field.name.len() + marker);
+        FIXED + field + value + operation + 8 * extras.replaced.len() + register
     }
 }
 
@@ -151,7 +153,7 @@ impl Marker {
 impl VersionExtras {
     /// Boxes the attributes, or returns `None` if all are empty.
     pub fn boxed(self) -> Option<Box<VersionExtras>> {
-        (self != VersionExtras::default()).then(|| Box::new(self))
+        (self.field.is_some() || self != VersionExtras::default()).then(|| Box::new(self))
     }
 }
 

@@ -43,12 +43,12 @@ impl LocalWrite {
     pub(super) fn append_value(
         state: &mut ShardState,
         spec: WriteSpec,
-        before: Option<&VersionSet>,
+        before: Option<&Arc<VersionSet>>,
         first: Dot,
         write: Write,
     ) -> Result<LocalWrite, ServerError> {
         let empty = VersionSet::default();
-        let stored = before.unwrap_or(&empty);
+        let stored = before.map_or(&empty, Arc::as_ref);
         let (dot, last, created, context) = if stored.leaves_removals(&write.supersedes) {
             let Replaced { created, dot, last, context } =
                 stored.replace(first, write, &environment(state, &spec.key))?;
@@ -68,7 +68,7 @@ impl LocalWrite {
     fn append(
         state: &mut ShardState,
         spec: WriteSpec,
-        before: Option<&VersionSet>,
+        before: Option<&Arc<VersionSet>>,
         dot: Dot,
         created: CreatedVersion,
         context: Bytes,
@@ -88,11 +88,11 @@ impl LocalWrite {
         };
         let versions = Arc::new(versions);
         let delta = delta.map_or_else(|| Arc::clone(&versions), Arc::new);
-        let mut mutation = Mutation::merge(key, before, Arc::clone(&delta), Arc::clone(&versions));
+        let mut mutation = Mutation::merge(key, before.map(Arc::as_ref), Arc::clone(&delta), Arc::clone(&versions));
         if let Mutation::Merge { replaced, leaf_delta, .. } = &mut mutation {
             state.record_change(key, before, &delta, leaf_delta.digest, state.keys.last_lsn().next());
             if !replaced.is_empty() {
-                state.retain_unrecorded(key, replaced, before, &versions);
+                state.retain_unrecorded(key, replaced, before.map(Arc::as_ref), &versions);
                 state.record_replaced(key, replaced);
             }
         }
@@ -127,7 +127,7 @@ impl LocalWrite {
         // The client has not seen the other fields, so a write with this context must not replace them.
         let context = versions.partial_context(|version| version.dot == receipt).encode(state.context_key, &spec.key);
         let created = CreatedVersion { versions, delta: None, superseded: DotList::default() };
-        let mut write = LocalWrite::append(state, spec, before, receipt, created, context);
+        let mut write = LocalWrite::append(state, spec, stored, receipt, created, context);
         write.result = WriteResult { expires_at, incomplete, ..write.result };
         Ok(write)
     }

@@ -244,7 +244,7 @@ impl PendingWrite {
                 return Ok(write);
             }
         }
-        let mut write = LocalWrite::append_value(state, spec, before, dot, write)?;
+        let mut write = LocalWrite::append_value(state, spec, newest.as_ref(), dot, write)?;
         if keeps_later {
             // The delta lacks the history of the replaced versions, which a replica that is behind needs.
             write.delta = Arc::clone(&write.versions);

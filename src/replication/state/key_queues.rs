@@ -291,13 +291,13 @@ impl ShardState {
             let lsn = self.lsn_of(key);
             if is_known {
                 self.consider_sweep(key, &merged);
-                self.record_change(key, newest.as_deref(), &incoming, 0, lsn);
+                self.record_change(key, newest.as_ref(), &incoming, 0, lsn);
             }
             return (newest, lsn);
         }
         self.record_replaced(key, &replaced);
         let leaf_delta = LeafDelta::between(key, newest.as_deref(), Some(&merged));
-        self.record_change(key, newest.as_deref(), &incoming, leaf_delta.digest, self.keys.last_lsn.next());
+        self.record_change(key, newest.as_ref(), &incoming, leaf_delta.digest, self.keys.last_lsn.next());
         // If the record holds all versions, recovery needs no earlier record. This also requires that the record names
         // every replaced operation, and contains no expired value that this shard has dropped.
         let is_self_contained = merged.is_in_sync(&incoming)

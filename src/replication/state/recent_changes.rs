@@ -9,6 +9,7 @@
 //! out. Neither fact depends on the timestamps being accurate: a wrong clock can prevent a match, but not fake one.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::ring::Partition;
@@ -35,8 +36,8 @@ pub(crate) struct RecentChanges {
 #[derive(Debug)]
 struct Change {
     key: Key,
-    before: Option<VersionSet>,
-    incoming: VersionSet,
+    before: Option<WithoutValues>,
+    incoming: WithoutValues,
     /// The latest timestamp in `incoming`, which is the same on every replica that receives it.
     written_at: WallTime,
     applied_at: Instant,
@@ -46,9 +47,34 @@ struct Change {
     lsn: Lsn,
 }
 
+/// A version set whose values are empty.
+#[derive(Debug)]
+enum WithoutValues {
+    Copied(VersionSet),
+    /// A set that has no values to begin with, such as that of counters.
+    Shared(Arc<VersionSet>),
+}
+
+impl WithoutValues {
+    fn of(versions: &Arc<VersionSet>) -> WithoutValues {
+        if versions.has_value_bytes() || versions.is_head() {
+            WithoutValues::Copied(versions.with_empty_values())
+        } else {
+            WithoutValues::Shared(Arc::clone(versions))
+        }
+    }
+
+    fn get(&self) -> &VersionSet {
+        match self {
+            WithoutValues::Copied(versions) => versions,
+            WithoutValues::Shared(versions) => versions,
+        }
+    }
+}
+
 impl Change {
     fn bytes(&self) -> usize {
-        let versions = self.incoming.bytes() + self.before.as_ref().map_or(0, VersionSet::bytes);
+        let versions = self.incoming.get().bytes() + self.before.as_ref().map_or(0, |before| before.get().bytes());
         size_of::<Change>() + self.key.as_bytes().len() + versions
     }
 }
@@ -111,12 +137,12 @@ impl RecentChanges {
             let key = &change.key;
             if change.written_at > cutoff {
                 oldest.get_or_insert(change.applied_at);
-                rewound.entry(key).or_insert_with(|| change.before.clone());
+                rewound.entry(key).or_insert_with(|| change.before.as_ref().map(|before| before.get().clone()));
                 flip(key, change.digest);
             } else if let Some(versions) = rewound.get_mut(key) {
                 // This write arrived after one that is left out, so it is merged again without that one.
                 let old_digest = versions.as_ref().map_or(0, |versions| key_digest(key, versions));
-                let merged = versions.take().unwrap_or_default().join(&change.incoming);
+                let merged = versions.take().unwrap_or_default().join(change.incoming.get());
                 flip(key, change.digest ^ old_digest ^ key_digest(key, &merged));
                 *versions = Some(merged);
             }
@@ -138,8 +164,8 @@ impl ShardState {
     pub(crate) fn record_change(
         &mut self,
         key: &Key,
-        before: Option<&VersionSet>,
-        incoming: &VersionSet,
+        before: Option<&Arc<VersionSet>>,
+        incoming: &Arc<VersionSet>,
         digest: u64,
         lsn: Lsn,
     ) {
@@ -153,8 +179,8 @@ impl ShardState {
         }
         let change = Change {
             key: key.clone(),
-            before: before.map(VersionSet::with_empty_values),
-            incoming: incoming.with_empty_values(),
+            before: before.map(WithoutValues::of),
+            incoming: WithoutValues::of(incoming),
             written_at: incoming.as_slice().iter().map(|version| version.written_at).max().unwrap_or_default(),
             applied_at: self.now.instant,
             digest,
@@ -204,8 +230,8 @@ mod tests {
                 replica.merges += 1;
                 let change = Change {
                     key: key(),
-                    before,
-                    incoming,
+                    before: before.map(WithoutValues::Copied),
+                    incoming: WithoutValues::Copied(incoming),
                     written_at: WallTime(time),
                     applied_at: Instant(replica.merges),
                     digest: old_digest ^ replica.digest(),

@@ -44,7 +44,7 @@ impl Billing {
         let (nodes, totals) = (Vec::from_iter(cluster.nodes().map(|node| node.http)), Arc::new(Totals::default()));
         let start_adder = |&node: &SocketAddr| {
             let totals = Arc::clone(&totals);
-            thread::spawn(move || {
+            let adder = thread::Builder::new().name("adder".into()).spawn(move || {
                 while !totals.is_stopped.load(Ordering::Relaxed) {
                     // An add that finds no listener has certainly not run.
                     if std::net::TcpStream::connect(node).is_err() {
@@ -57,7 +57,8 @@ impl Billing {
                         _ => totals.unknown.fetch_add(1, Ordering::Relaxed),
                     };
                 }
-            })
+            });
+            adder.unwrap()
         };
         let adders = nodes.iter().map(start_adder).collect();
         Billing { nodes, totals, adders, billed: 0 }

@@ -523,7 +523,7 @@ fn context_encoding_is_stable() {
 
 #[test]
 fn encoding_of_awaited_dots_is_stable() {
-    let context = Context { awaited: vec![dot(5, 6)], ..Context::default() };
+    let context = Context { awaited: [dot(5, 6)].into(), ..Context::default() };
     let golden = "02 69622936 6990a64f 0000000000000000 00000000 00000000 00000000 \
                   01000000 0500000000000000 0600000000000000 bc9143b8be648154";
     let token = context.encode(context_key(), &key("cart:17"));

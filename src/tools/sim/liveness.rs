@@ -35,11 +35,14 @@ pub(super) fn serve_from_core(world: &mut World) {
     world.cluster.record_permanent_faults();
     world.run(world.cluster.env.config.quiet_period());
     core.retain(|index| world.cluster.nodes[*index].is_healthy());
-    require_success(world, &core, RequestOptions::default().timeout());
+    let nodes = &world.cluster.nodes;
+    let dead = Vec::from_iter((0..nodes.len()).filter(|index| !nodes[*index].is_running()));
+    require_success(world, &core, &dead, RequestOptions::default().timeout());
 }
 
-/// Sends the core random requests that it can serve, each of which must succeed within `timeout`.
-pub(super) fn require_success(world: &mut World, core: &[NodeIndex], timeout: Duration) {
+/// Sends the core random requests that it can serve, each of which must succeed within `timeout`. It has had time to
+/// notice that the `dead` nodes are down.
+pub(super) fn require_success(world: &mut World, core: &[NodeIndex], dead: &[NodeIndex], timeout: Duration) {
     let config = &world.cluster.env.config;
     let (clients, timeout) = (config.clients, timeout + TIMEOUT_RTTS * config.max_exchange_time());
     for _ in 0..REQUESTS / clients {
@@ -50,7 +53,7 @@ pub(super) fn require_success(world: &mut World, core: &[NodeIndex], timeout: Du
         for client in 0..clients {
             let node = world.cluster.env.rng.pick(core);
             let request = random_request(world, client, timeout);
-            if can_serve(&world.cluster, core, node, &request) {
+            if can_serve(&world.cluster, core, dead, node, &request) {
                 log_replicas(&mut world.cluster, node, &request);
                 world.clients.send(client, node, request, &mut world.cluster.env);
             }
@@ -100,13 +103,20 @@ pub(super) fn random_request(world: &mut World, client: usize, timeout: Duration
 }
 
 /// Whether the core has the nodes that docs/concepts/guarantees.md asks for, in each layout of a change.
-pub(super) fn can_serve(cluster: &Cluster, core: &[NodeIndex], node: NodeIndex, request: &Request) -> bool {
+pub(super) fn can_serve(
+    cluster: &Cluster,
+    core: &[NodeIndex],
+    dead: &[NodeIndex],
+    node: NodeIndex,
+    request: &Request,
+) -> bool {
     let Some(view) = cluster.nodes[node].view() else { return false };
     if 2 * core.len() <= cluster.members().len() && request.key().is_some_and(|key| has_lease(cluster, core, key)) {
         return false;
     }
     // A node that has left the cluster is about to stop.
-    view.write_layouts().all(|layout| layout.contains(view.me) && has_quorum(cluster, core, view, layout, request))
+    view.write_layouts()
+        .all(|layout| layout.contains(view.me) && has_quorum(cluster, core, dead, view, layout, request))
 }
 
 /// Whether the core stores a linearizable key with a TTL. Its requests need the time from a majority of the members.
@@ -115,7 +125,14 @@ fn has_lease(cluster: &Cluster, core: &[NodeIndex], key: &Key) -> bool {
     key.is_linearizable() && copies.any(|copy| copy.with_values().any(|(version, _)| version.expires_at().is_some()))
 }
 
-fn has_quorum(cluster: &Cluster, core: &[NodeIndex], view: &View, layout: &Layout, request: &Request) -> bool {
+fn has_quorum(
+    cluster: &Cluster,
+    core: &[NodeIndex],
+    dead: &[NodeIndex],
+    view: &View,
+    layout: &Layout,
+    request: &Request,
+) -> bool {
     let (options, partition) = (request.options(), request.partition(cluster.env.ring()));
     let mut replicas: Vec<NodeId> = layout.replicas(partition).collect();
     let mut fallbacks = if options.strict { vec![] } else { view.fallbacks(partition) };
@@ -135,7 +152,11 @@ fn has_quorum(cluster: &Cluster, core: &[NodeIndex], view: &View, layout: &Layou
     let is_healthy_coordinator = if view.layout.is_replica(view.me, partition) {
         is_healthy(&&view.me)
     } else {
-        view.layout.replicas(partition).all(|replica| is_healthy(&&replica))
+        let is_safe =
+            |id: NodeId| is_healthy(&&id) || cluster.env.index_of(id).is_some_and(|index| dead.contains(&index));
+        view.layout.replicas(partition).all(is_safe)
+            && (view.layout.replicas(partition).any(|id| is_healthy(&&id))
+                || view.fallbacks(partition).into_iter().all(is_safe))
     };
     let [replicas, fallbacks] = [replicas, fallbacks].map(|nodes| nodes.iter().filter(is_healthy).count() as u8);
     match request {

@@ -134,7 +134,7 @@ fn send_requests(world: &mut World, nodes: &[NodeIndex], must_succeed: bool) {
             put.options.expiry = Some(Expiry::After(rng.pick(&[300, 1_000, 10_000])));
         }
         let lacks_time = !knows_time && request.key().is_some_and(Key::is_linearizable);
-        if !must_succeed || (!lacks_time && liveness::can_serve(&world.cluster, nodes, node, &request)) {
+        if !must_succeed || (!lacks_time && liveness::can_serve(&world.cluster, nodes, &[], node, &request)) {
             world.clients.send(client, node, request, &mut world.cluster.env);
         }
     }
@@ -157,7 +157,7 @@ fn write_in_order(world: &mut World, healthy: &[NodeIndex]) {
         let options = request.options_mut().expect("the request has options");
         options.quorum = 0;
         options.strict = true;
-        if is_ordinary_write(&request) && liveness::can_serve(&world.cluster, healthy, healthy[0], &request) {
+        if is_ordinary_write(&request) && liveness::can_serve(&world.cluster, healthy, &[], healthy[0], &request) {
             request.options_mut().expect("a write has options").strict = false;
             let env = &mut world.cluster.env;
             let replicas = layout.replicas(request.partition(env.ring())).filter_map(|replica| env.index_of(replica));

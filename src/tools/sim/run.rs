@@ -333,7 +333,7 @@ fn fail_one_node(world: &mut World) -> Result<(), LivenessFailure> {
     }
     let mut others = world.cluster.members();
     others.retain(|other| *other != index);
-    liveness::require_success(world, &others, FAILOVER_TIME);
+    liveness::require_success(world, &others, &[], FAILOVER_TIME);
     world.cluster.resume(index);
     world.start(index);
     quiesce(world)

@@ -144,6 +144,12 @@ impl Context {
         Context { history, ..Context::default() }
     }
 
+    /// Creates the context for the reply to a patch, which replaces nothing. A write that covered just the `receipts`
+    /// would make a replica that has missed the patch seem to have it.
+    pub fn for_patch(receipts: impl IntoIterator<Item = Dot>) -> Context {
+        Context { awaited: receipts.into_iter().take(MAX_CLOCK_ENTRIES).collect(), ..Context::default() }
+    }
+
     /// Returns the dots and replaced operations that the client has seen.
     pub fn history(&self) -> &CausalHistory {
         &self.history

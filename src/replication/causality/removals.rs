@@ -169,10 +169,12 @@ impl Version {
 impl VersionSet {
     /// Returns whether a put or delete has to be created with [`VersionSet::replace`].
     #[inline]
-    pub fn leaves_removals(&self, supersedes: &Supersedes) -> bool {
-        let has_removals = |context: &Context| context.removals.as_ref().is_none_or(|seen| !seen.is_empty());
+    pub fn needs_replace(&self, supersedes: &Supersedes) -> bool {
+        let is_extended = |context: &Context| {
+            !context.awaited.is_empty() || context.removals.as_ref().is_none_or(|seen| !seen.is_empty())
+        };
         self.versions.iter().any(|version| version.field().is_some())
-            || matches!(supersedes, Supersedes::Seen(context) if has_removals(context))
+            || matches!(supersedes, Supersedes::Seen(context) if is_extended(context))
     }
 
     /// Works like [`VersionSet::create`], but also leaves the [`Removals`] of what the write replaces. The versions get
@@ -204,10 +206,12 @@ impl VersionSet {
             }
             _ => seen.ttls.clone(),
         };
+        let awaited =
+            if let Supersedes::Seen(context) = &write.supersedes { context.awaited.clone() } else { Box::default() };
         let (dot, mut created) = self.create_and_reset(first, write, environment)?;
         let delta = created.delta();
         let mut removals = Removals::stored_in(&self.versions).with(seen.floors.iter().copied(), &ttls);
-        let context = Context { removals: Some(seen), last_write, ..delta.context_without_removals() };
+        let context = Context { removals: Some(seen), last_write, awaited, ..delta.context_without_removals() };
         if removals.is_empty() {
             return Ok(Replaced { created, dot, last: dot, context });
         }

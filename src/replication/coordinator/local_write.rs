@@ -15,9 +15,10 @@ use sloop_wire::types::{Dot, DotList, Key, WallTime};
 use super::context::{Progress, RequestContext};
 use super::write_spec::WriteSpec;
 use crate::causality::{
-    AppliedPatch, CreatedVersion, PatchWrite, Replaced, Replacement, Version, VersionSet, Write, WriteEnvironment,
+    AppliedPatch, Context, CreatedVersion, PatchWrite, Replaced, Replacement, Version, VersionSet, Write,
+    WriteEnvironment,
 };
-use crate::ids::Lsn;
+use crate::ids::{ClusterVersion, Lsn};
 use crate::io::Mutation;
 use crate::state::ShardState;
 
@@ -49,7 +50,7 @@ impl LocalWrite {
     ) -> Result<LocalWrite, ServerError> {
         let empty = VersionSet::default();
         let stored = before.map_or(&empty, Arc::as_ref);
-        let (dot, last, created, context) = if stored.leaves_removals(&write.supersedes) {
+        let (dot, last, created, context) = if stored.needs_replace(&write.supersedes) {
             let Replaced { created, dot, last, context } =
                 stored.replace(first, write, &environment(state, &spec.key))?;
             (dot, last, created, context.encode(state.context_key, &spec.key))
@@ -125,7 +126,12 @@ impl LocalWrite {
         let expires_at = expires_at.or(versions.fields_expire_at(state.cluster_time()));
         spec.replicas_read = Some(replicas_read);
         // The client has not seen the other fields, so a write with this context must not replace them.
-        let context = versions.partial_context(|version| version.dot == receipt).encode(state.context_key, &spec.key);
+        let context = if state.view.version >= ClusterVersion::FOURTH {
+            Context::for_patch([receipt])
+        } else {
+            versions.partial_context(|version| version.dot == receipt)
+        };
+        let context = context.encode(state.context_key, &spec.key);
         let created = CreatedVersion { versions, delta: None, superseded: DotList::default() };
         let mut write = LocalWrite::append(state, spec, stored, receipt, created, context);
         write.result = WriteResult { expires_at, incomplete, ..write.result };

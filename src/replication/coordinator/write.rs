@@ -279,8 +279,14 @@ impl PendingWrite {
             Supersedes::Seen(context) => context.clone(),
         };
         let replicas_read = self.is_blind().then(|| duplicates.clone().map(Version::replicas_read).fold(0, u8::max));
-        let mut context = context.for_deduplicated_retry(hash, logical_time, duplicates.map(|duplicate| duplicate.dot));
-        if version.is_none() && state.view.version >= ClusterVersion::FOURTH {
+        let dots = duplicates.map(|duplicate| duplicate.dot);
+        let can_await = state.view.version >= ClusterVersion::FOURTH;
+        let mut context = if self.is_patch() && can_await {
+            Context::for_patch(dots)
+        } else {
+            context.for_deduplicated_retry(hash, logical_time, dots)
+        };
+        if version.is_none() && can_await {
             context = context.awaiting_replaced_dots(newest);
         }
         let result = WriteResult {

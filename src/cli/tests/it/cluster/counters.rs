@@ -134,6 +134,22 @@ fn bills_add_up_to_the_adds_through_a_kill_a_pause_and_a_partition() {
 }
 
 #[test]
+fn write_with_the_context_of_a_patch_does_not_stand_in_for_that_patch() {
+    let mut cluster = TestCluster::new(3, &[]);
+    patch(cluster.node(0), &json!({"add": {"n": 5}})).ok();
+    cluster.kill(2);
+    let removed = send(cluster.node(0).http, "PATCH", "k", &json!({"remove": ["n"]})).unwrap().ok();
+    cluster.kill(0);
+    cluster.kill(1);
+    cluster.start(2);
+    let (node, context) = (cluster.node(2), [("X-Sloop-Context", removed["context"].as_str().unwrap())]);
+    let written = node.request("PUT", "/kv/k?w=1", &context, b"v").ok();
+    for context in [context, [("X-Sloop-Context", written["context"].as_str().unwrap())]] {
+        assert_eq!(node.request("GET", "/kv/k?r=1&deadline_ms=300", &context, b"").status, 503);
+    }
+}
+
+#[test]
 fn add_that_would_overflow_is_rejected() {
     let cluster = TestCluster::new(3, &[]);
     patch(cluster.node(0), &json!({"add": {"n": i64::MAX}})).ok();

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use sloop_replication::causality::{CausalHistory, Context, CounterFloor, KeyTtl, Removals, Version, VersionSet};
+use sloop_replication::causality::{Context, CounterFloor, KeyTtl, Removals, Version, VersionSet};
 use sloop_replication::ids::Lsn;
 use sloop_replication::io::{Append, Mutation};
 use sloop_wire::message::{ReadResult, Reply};
@@ -19,8 +19,8 @@ pub(super) struct Fields {
     /// The appends of coordinators that are not durable yet, each with whether the node knew the time.
     appends: BTreeMap<(NodeIndex, Key, Lsn), bool>,
     /// For each sum, by key, actor and start, the versions that writes have removed: the counter of each one's dot, and
-    /// the key's history after that write.
-    removed: BTreeMap<(Key, ActorId, u64), Vec<(u64, CausalHistory)>>,
+    /// the last dot of that write.
+    removed: BTreeMap<(Key, ActorId, u64), Vec<(u64, Dot)>>,
 }
 
 impl Invariant for Fields {
@@ -52,6 +52,7 @@ impl Invariant for Fields {
 
 impl Fields {
     fn record_removed(&mut self, key: &Key, before: &VersionSet, after: &VersionSet) {
+        let Some(last) = created(before, after).next_back() else { return };
         let is_same_sum =
             |left: &CounterFloor, right: CounterFloor| (left.actor, left.start) == (right.actor, right.start);
         for floor in before.as_slice().iter().filter_map(Version::floor) {
@@ -59,7 +60,7 @@ impl Fields {
                 self.removed
                     .entry((key.clone(), floor.actor, floor.start))
                     .or_default()
-                    .push((floor.through, after.history().clone()));
+                    .push((floor.through, last.dot));
             }
         }
     }
@@ -69,7 +70,7 @@ impl Fields {
         for CounterFloor { actor, start, .. } in versions.as_slice().iter().filter_map(Version::floor) {
             let floor = removals.floors().iter().find(|floor| (floor.actor, floor.start) == (actor, start));
             for (counter, by) in self.removed.get(&(key.clone(), actor, start)).into_iter().flatten() {
-                if versions.history().covers_all(by) && floor.is_none_or(|floor| floor.through < *counter) {
+                if versions.history().covers(*by) && floor.is_none_or(|floor| floor.through < *counter) {
                     let removed = Dot { actor, counter: *counter };
                     return fail_on_key(key, format!("n{node} counts {removed}, which was removed: {versions:?}"));
                 }

@@ -273,7 +273,7 @@ fn field_that_the_patch_of_an_expired_key_has_missed_stays_expired() {
     sync(&mut a, &mut b);
     assert_eq!(a.get(70), "pears=1");
     a.patch_with(80, "pears=2", |patch| patch.environment.gc_before = WallTime(50));
-    assert_eq!((a.get(90).as_str(), a.versions.as_slice().iter().filter_map(Version::key_ttl).count()), ("pears=2", 1));
+    assert_eq!((a.get(90).as_str(), a.versions.as_slice().iter().filter_map(Version::key_ttl).count()), ("pears=2", 2));
 }
 
 #[test]

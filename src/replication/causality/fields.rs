@@ -124,8 +124,11 @@ impl VersionSet {
         for version in unexpired.iter() {
             last_logical_time = last_logical_time.max(version.logical_time);
             let is_replaced = match (version.field(), version.marker()) {
-                // A lifetime that has ended still covers the fields that this coordinator has not seen.
-                (_, Some(Marker::KeyTtl(lifetime))) if lifetime.until <= expired_at => lifetime.until <= gc_before,
+                // A lifetime that has ended still covers the fields that this coordinator has not seen, until a
+                // later one does.
+                (_, Some(Marker::KeyTtl(lifetime))) if lifetime.until <= expired_at => {
+                    lifetime.until < expired_at && lifetime.until <= gc_before
+                }
                 (_, Some(Marker::KeyTtl(_))) => {
                     let is_later = ttl_end.is_some() && version.is_later(&scan.later);
                     keeps_later |= is_later;

@@ -150,8 +150,7 @@ pub(super) fn removed<'a>(versions: impl IntoIterator<Item = &'a Version>, logic
     lifetimes.into_iter().map(|lifetime| RemovedTtl { before, lifetime }).collect()
 }
 
-/// Drops the removed TTLs that have been renewed, whose fields a later one expires, or that have no fields left after
-/// the grace period.
+/// Drops the removed TTLs that have been renewed, or whose fields a later one expires.
 pub(super) fn retain_needed(ttls: &mut Vec<RemovedTtl>, versions: &[Version], environment: &WriteEnvironment) {
     if ttls.is_empty() {
         return;
@@ -160,12 +159,7 @@ pub(super) fn retain_needed(ttls: &mut Vec<RemovedTtl>, versions: &[Version], en
     let last_ended = ttls.iter().copied().rfind(|ttl| ttl.lifetime.until <= environment.expired_by);
     ttls.retain(|ttl| {
         let is_covered = |last: RemovedTtl| ttl.before <= last.before && ttl.lifetime.until < last.lifetime.until;
-        let hides = |version: &Version| {
-            !version.is_tombstone() && version.logical_time < ttl.before && version.is_field_before(ttl.lifetime.until)
-        };
-        (ttl.lifetime.until > environment.gc_before || versions.iter().any(hides))
-            && !ttl.is_renewed_by(&lifetimes)
-            && !last_ended.is_some_and(is_covered)
+        !ttl.is_renewed_by(&lifetimes) && !last_ended.is_some_and(is_covered)
     });
 }
 

@@ -32,8 +32,7 @@ static NO_REMOVALS: Removals = Removals { floors: Vec::new(), ttls: Vec::new() }
 pub struct WriteEnvironment<'a> {
     /// What has expired by this time is removed.
     pub expired_by: WallTime,
-    /// The TTLs that had ended by this time are forgotten, and so are the counters that were removed by then under
-    /// cluster version 4.
+    /// What was deleted by this time has outlived the grace period of tombstones.
     pub gc_before: WallTime,
     /// Selects the formats.
     pub version: ClusterVersion,

@@ -168,11 +168,8 @@ impl<'a> Lifetimes<'a> {
             let is_undone_clear = other.expiry.1 == Timestamp::NEVER && self.must_replace(last, other);
             other.expiry.1 < read.start || (is_undone_clear && overwritten_at.is_none())
         });
-        let forgotten_at = earliest_end + self.timeline.tombstone_grace - self.timeline.clock_error;
         let is_covered = |write: &Write<'_>| {
-            let is_left_to_it = is_over
-                && overwritten_at.is_none_or(|time| write.settled_at < time)
-                && self.timeline.quiescence_after(write.acknowledged_at).min(read.end) < forgotten_at;
+            let is_left_to_it = is_over && overwritten_at.is_none_or(|time| write.settled_at < time);
             write.cutoff < earliest_end
                 && (write.operation.id == last.operation.id || is_before(&&write) || is_left_to_it)
         };

@@ -48,7 +48,7 @@ impl Checker {
     pub(super) fn new(config: &RunConfig) -> Checker {
         let model = Model::new(config);
         Checker {
-            history: History::new(model.ring, assumptions::clock_error(config), config.tombstone_grace),
+            history: History::new(model.ring, assumptions::clock_error(config)),
             model,
             invariants: invariants::all(),
             violation: None,

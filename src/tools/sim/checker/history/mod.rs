@@ -71,8 +71,8 @@ pub(super) struct Exchange<'a> {
 }
 
 impl History {
-    pub(super) fn new(ring: Ring, clock_error: Duration, tombstone_grace: Duration) -> History {
-        let timeline = Timeline { clock_error, tombstone_grace, ..Timeline::default() };
+    pub(super) fn new(ring: Ring, clock_error: Duration) -> History {
+        let timeline = Timeline { clock_error, ..Timeline::default() };
         History {
             timeline,
             must_succeed: false,

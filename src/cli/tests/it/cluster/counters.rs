@@ -1,16 +1,17 @@
 //! Counts stay exact while they are billed, and a key forgets the counters that it no longer has.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use sloop_wire::limits::MAX_FIELDS;
 
 use super::test_cluster::TestCluster;
-use crate::harness::{Reply, TestNode, eventually, try_exchange};
+use crate::harness::{Reply, TestNode, eventually, sleep, try_exchange};
 
 /// Returns `None` if the node is down, or has closed the connection.
 fn send(to: SocketAddr, method: &str, path: &str, body: &Value) -> Option<Reply> {
@@ -46,9 +47,10 @@ impl Billing {
             let totals = Arc::clone(&totals);
             let adder = thread::Builder::new().name("adder".into()).spawn(move || {
                 while !totals.is_stopped.load(Ordering::Relaxed) {
+                    // This leaves CPU time for the rest of the test.
+                    sleep(Duration::from_millis(20));
                     // An add that finds no listener has certainly not run.
-                    if std::net::TcpStream::connect(node).is_err() {
-                        crate::harness::sleep(std::time::Duration::from_millis(10));
+                    if TcpStream::connect(node).is_err() {
                         continue;
                     }
                     match send(node, "PATCH", "usage", &json!({"add": {"calls": 1}})) {

@@ -44,9 +44,10 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
             let key_model = model.key_of(call).1;
             let returned = Context::decode_unverified(&result.context).expect("nodes encode valid contexts");
             let writes = covered_writes(model, key_model, quorum.n, is_local);
+            let has_seen = |dot| returned.history().covers(dot) || is_hidden(model, key, &returned, dot, quorum.n);
             let cutoff = (call.started_at, Duration::from_millis(limit.into()));
             model.nodes.iter().any(|node| node.clock_stopped_until.is_some())
-                || find_missed_write(key_model, writes, cutoff, |dot| returned.history().covers(dot)).is_none()
+                || find_missed_write(key_model, writes, cutoff, has_seen).is_none()
         }
     };
     if !is_fresh {
@@ -57,6 +58,16 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
         );
     }
     Ok(())
+}
+
+/// Whether a read may lack `dot` because garbage collection hides the key: it has found no trace of the key, and all
+/// `n` replicas have deleted it since.
+fn is_hidden(model: &Model, key: &Key, returned: &Context, dot: Dot, n: u8) -> bool {
+    let deleted = model.nodes.iter().filter(|node| {
+        let versions = node.data.get(key).filter(|versions| versions.history().covers(dot));
+        versions.and_then(|versions| versions.expires_at()).is_some_and(|time| time <= node.latest_time)
+    });
+    returned.history().ranges().is_empty() && deleted.count() >= n.into()
 }
 
 /// Whether every node has known the cluster to have several regions throughout a request.
@@ -166,7 +177,11 @@ impl Invariant for SloppyWrites {
         };
         for &(dot, started_at, acked_at) in writes {
             let is_missed = dot != Dot::NONE && !returned.history().covers(dot) && !key_model.purged.contains(&dot);
-            if is_missed && acked_at < cutoff && is_intact(started_at) {
+            if is_missed
+                && acked_at < cutoff
+                && is_intact(started_at)
+                && !is_hidden(model, key, &returned, dot, result.quorum.n)
+            {
                 let age = call.started_at.since(acked_at);
                 return fail_on_key(key, format!("a read with a bound of {bound_ms} ms lacks {dot} of {age:?} ago"));
             }

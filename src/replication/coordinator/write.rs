@@ -175,18 +175,25 @@ impl PendingWrite {
             Supersedes::Seen(context) => head.with_values().all(|(version, _)| context.history().covers(version.dot)),
         };
         // A deduplicated retry replicates the stored versions.
-        let may_be_deduplicated = self.operation.as_ref().is_some_and(|operation| {
-            has_seen_operation(head, operation)
-                || state.keys.dedup.replacement(&self.spec.key, operation.hash(), head).is_some()
-        });
+        let may_be_deduplicated = self.may_be_deduplicated(state, head);
         let merge_keeps_values = self.read_versions.as_ref().is_some_and(|read| !read.replaces_values_of(head));
         !replaces_values || may_be_deduplicated || merge_keeps_values || head.has_old_counters()
+    }
+
+    fn may_be_deduplicated(&self, state: &ShardState, versions: &VersionSet) -> bool {
+        self.operation.as_ref().is_some_and(|operation| {
+            has_seen_operation(versions, operation)
+                || state.keys.dedup.replacement(&self.spec.key, operation.hash(), versions).is_some()
+        })
     }
 
     /// Creates the write's version on top of `newest` and appends it to the WAL. `newest` is kept up to date even if
     /// the write fails.
     pub(super) fn apply(mut self, state: &mut ShardState, newest: &mut KeyVersions) -> Result<LocalWrite, ServerError> {
-        if let Some(read_versions) = state.fences.visible(&self.spec.key, self.read_versions.take()) {
+        // A lookup that has found nothing stores nothing, which the change feed would report.
+        if let Some(read_versions) = state.fences.visible(&self.spec.key, self.read_versions.take())
+            && (!self.is_lookup() || self.may_be_deduplicated(state, &read_versions))
+        {
             *newest = state.merge(&self.spec.key, &read_versions, newest.take()).0;
         }
         // The layout may have changed, or the WAL may have failed, since the write was admitted.

@@ -38,7 +38,9 @@ impl Hedges {
         let is_in_layout = |id| model.nodes[node].view.as_ref().is_some_and(|view| view.layout.contains(id));
         let others = model.nodes.iter().enumerate().filter(|(index, _)| *index != node);
         let mut others = others.filter(|(_, other)| !other.is_removed || is_in_layout(other.id));
-        let is_quiet = others.all(|(_, other)| other.is_healthy_since(paused_at, QUIET_PERIOD));
+        // A listing also waits for the node's own store, and rightly hedges if that hangs.
+        let is_quiet = !model.nodes[node].has_failing_store
+            && others.all(|(_, other)| other.is_healthy_since(paused_at, QUIET_PERIOD));
         if now.since(paused_at) > MIN_PAUSE + FORWARD_RTTS * model.config.max_rtt() && is_quiet && !model.is_changing()
         {
             self.resumed.insert((node, core), (now, stats.hedges));

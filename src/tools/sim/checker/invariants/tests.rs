@@ -127,7 +127,10 @@ fn patch_must_remove_expired_fields() {
     let receipt = |time| Version { written_at: WallTime(time), ..version(dot(1, 9), None) };
     let lifetime = field(3, "", None, Some(Marker::KeyTtl(KeyTtl { since: WallTime(0), until: WallTime(50) })));
     let (old, new) = (field(4, "a", Some("v"), None), field(5, "b", Some("v"), None));
-    assert_eq!([49, 50].map(|time| may_write(&[&lifetime, &old], &[&old, &new, &receipt(time)])), [true, false]);
+    assert_eq!(
+        [49, 50].map(|time| may_write(&[&lifetime, &old], &[&lifetime, &old, &new, &receipt(time)])),
+        [true, false]
+    );
 }
 
 #[test]

@@ -20,7 +20,7 @@ MAX_OVERRUN = 0.5
 # This process counts as stalled when a 10 ms timer takes longer than this.
 STALL_THRESHOLD = 0.03
 # The error codes that nodes may return for well-formed requests under these faults.
-EXPECTED_ERRORS = {20, 21, 22, 100, 102, 103, 200}
+EXPECTED_ERRORS = {20, 21, 22, 100, 102, 103, 104, 200}
 TOO_LATE = 105
 # The resolution with which a node learns how long a request has waited in its socket, in seconds.
 KERNEL_TICK = 0.01

@@ -64,7 +64,7 @@ impl OpKind {
 pub struct Operation {
     /// The kind of the operation.
     pub kind: OpKind,
-    /// The number of the key; see [`key_bytes`].
+    /// The number of the key; see `key_bytes`.
     pub key: u64,
 }
 

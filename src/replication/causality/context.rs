@@ -386,7 +386,7 @@ fn get_entries(input: &mut &[u8], format: u8) -> Option<Context> {
     let removals = match format {
         FORMAT_WITH_REMOVALS => {
             let mut from = Reader::new(input);
-            let removals = get_removals(&mut from).ok()?;
+            let removals = get_removals(&mut from).ok().filter(|removals| !removals.is_empty())?;
             last_write = WallTime(from.varint("last write").ok()?);
             input.advance(input.len() - from.remaining());
             Some(removals)

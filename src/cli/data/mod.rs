@@ -7,6 +7,7 @@ mod run;
 mod partitions;
 mod manifest;
 mod dump_format;
+mod dump_reader;
 mod read;
 mod keys;
 mod write;

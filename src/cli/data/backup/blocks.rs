@@ -11,7 +11,7 @@ use std::io::{self, BufRead, BufReader, Cursor, Read, Write};
 use flate2::bufread::GzDecoder;
 use flate2::{Compression, Crc, GzBuilder};
 
-use crate::data::load::MAX_LINE_BYTES;
+use crate::data::dump_reader::MAX_LINE_BYTES;
 
 /// The uncompressed size at which a block ends. It exceeds this by at most one line.
 const BLOCK_BYTES: usize = 256 * 1024;

@@ -8,7 +8,7 @@ use tempfile::NamedTempFile;
 
 use super::blocks::BlockReader;
 use crate::command::CliError;
-use crate::data::load::DumpReader;
+use crate::data::dump_reader::DumpReader;
 use crate::data::manifest::Manifest;
 use crate::data::run::input;
 

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use super::file::{self, Contents};
 use crate::command::CliError;
-use crate::data::load::DumpReader;
+use crate::data::dump_reader::DumpReader;
 use crate::data::manifest::Manifest;
 
 /// The form of a backup's name, with `0` for any digit. It has no colons, which `scp` and `kubectl cp` would misread.

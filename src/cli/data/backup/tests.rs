@@ -12,6 +12,8 @@ use tokio::time::Instant;
 use super::blocks::BlockReader;
 use super::*;
 use crate::data::dump_format::SavedValue;
+use crate::data::dump_reader::DumpReader;
+use crate::data::load::Loader;
 
 /// A backup before compression. Old backups must stay readable.
 const GOLDEN: &str = r#"{"sloop":"dump","format":1,"manifest":{"prefixHex":"3d","revisionFloor":7,"quorum":"local"}}

@@ -1,0 +1,119 @@
+//! `sloop backup restore`.
+
+use std::path::PathBuf;
+
+use argh::FromArgs;
+use sloop_client::{Client, Key};
+use sloop_wire::ring::Ring;
+
+use super::{chain, file, revisions};
+use crate::command::{CliError, CommandOutput, confirm, print_stderr};
+use crate::config::parse_rate;
+use crate::data::dump_reader::DumpReader;
+use crate::data::load::Loader;
+use crate::data::manifest::Manifest;
+use crate::data::partitions::Partitions;
+use crate::data::retry::with_retries;
+use crate::data::run::CommandResult;
+use crate::format;
+use crate::options::parse_path;
+
+/// Restore a backup into a running cluster. Each key in the backup is set to exactly its saved values, and other keys
+/// are left unchanged.
+#[derive(FromArgs, Debug)]
+#[argh(subcommand, name = "restore", help_triggers("-h", "--help"))]
+pub(super) struct Restore {
+    /// backup file, or - for standard input
+    #[argh(positional, from_str_fn(parse_path))]
+    path: PathBuf,
+    /// restore only keys with this prefix
+    #[argh(option)]
+    prefix: Option<String>,
+    /// interpret the prefix as hexadecimal
+    #[argh(switch)]
+    hex: bool,
+    /// skip keys that already have different values
+    #[argh(switch)]
+    keep: bool,
+    /// overwrite existing keys without asking for confirmation
+    #[argh(switch)]
+    yes: bool,
+    /// fill only these partitions of the cluster, such as 3,7,10-12, after their data was lost; implies --keep
+    #[argh(option)]
+    partitions: Option<Partitions>,
+    /// maximum size of keys and values per second, before compression, such as 20MiB (default: no limit)
+    #[argh(option, from_str_fn(parse_rate))]
+    rate: Option<u64>,
+}
+
+impl Restore {
+    pub(super) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
+        let requested =
+            format::parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
+        let ring = self.ring(&client).await?;
+        let mut dump = DumpReader::open(file::open(&self.path)?)?;
+        let mut chain = vec![];
+        if file::is_regular(&self.path) {
+            chain = chain::verify(&self.path, file::open(&self.path)?)?;
+            dump.manifest = chain[chain.len() - 1].1.manifest.clone();
+            dump.manifest.revision_floor = chain.iter().filter_map(|(_, link)| link.manifest.revision_floor).max();
+        } else if let Some(parent) = dump.manifest.parent() {
+            return Err(chain::stream_error(parent));
+        }
+        if let Some(note) = dump.manifest.quorum_note() {
+            print_stderr(&format!("sloop: note: {note}"));
+        }
+        let prefix = dump.manifest.intersect_prefix(requested)?;
+        let floor_passed = wait_for_floor(&client, &dump.manifest, &prefix).await;
+        floor_passed.map_err(|error| error.with_hint("Nothing was restored"))?;
+        let keep = self.keep || self.partitions.is_some();
+        if !keep && !self.yes && client.list(prefix.clone()).next_page().await?.is_some() {
+            let warning = "The cluster has keys already. If the backup has the same keys, their values are replaced by \
+                        those in the backup. To skip such keys, use --keep.";
+            confirm(warning, false)?;
+        }
+        let is_wanted = |key: &Key| {
+            key.as_bytes().starts_with(&prefix)
+                && self.partitions.as_ref().is_none_or(|wanted| wanted.0.contains(&ring.partition(key).0))
+        };
+        let mut loader = Loader::new(client.clone(), keep, self.rate);
+        // Only the last value of a key is written. With --keep, an earlier one would stay.
+        let last = chain::last_occurrences(&chain, is_wanted)?;
+        let is_restored_from = |index: usize| {
+            let last = &last;
+            let mut number = 0;
+            move |key: &Key| {
+                number += 1;
+                is_wanted(key) && last.get(key).is_none_or(|last| *last == (index, number))
+            }
+        };
+        let hint = "The restore is incomplete: run it again for the rest. Writes in flight may still take effect";
+        chain.pop();
+        for (i, (path, _)) in chain.iter().enumerate() {
+            let mut ancestor = DumpReader::open(file::open(path)?)?;
+            loader.load(&mut ancestor, is_restored_from(i)).await.map_err(|error| error.with_hint(hint))?;
+        }
+        loader.load(&mut dump, is_restored_from(chain.len())).await.map_err(|error| error.with_hint(hint))?;
+        // A stream reveals its final floor only now.
+        wait_for_floor(&client, &dump.manifest, &prefix).await?;
+        loader.stats.check()?;
+        let output = CommandOutput::from(format!("{}\n", loader.stats));
+        Ok(CommandResult { output, notes: vec![], error: dump.manifest.skipped_error() })
+    }
+
+    /// Returns the cluster's ring. Fails if it lacks one of the requested partitions.
+    async fn ring(&self, client: &Client) -> Result<Ring, CliError> {
+        let count = with_retries(|| client.info()).await?.partitions;
+        if self.partitions.as_ref().is_some_and(|wanted| wanted.0.last() >= Some(&count)) {
+            return Err(CliError::usage(format!("--partitions: the cluster has {count} partitions, numbered from 0")));
+        }
+        Ring::try_new(count).ok_or_else(|| CliError::failure(format!("the node reports {count} partitions")))
+    }
+}
+
+async fn wait_for_floor(client: &Client, manifest: &Manifest, prefix: &[u8]) -> Result<(), CliError> {
+    match manifest.revision_floor {
+        Some(floor) if revisions::apply_to(prefix) => revisions::wait_until_above(client, floor).await,
+        _ => Ok(()),
+    }
+}

@@ -7,6 +7,7 @@ use std::time::Duration;
 use sloop_client::{ServerError, Value, WriteMode};
 use sloop_testkit::{Fault, TestNode};
 use sloop_wire::limits::{MAX_KEY_BYTES, MAX_SIBLINGS, MAX_TTL, MAX_VALUE_BYTES};
+use sloop_wire::ring::Ring;
 use tokio::time::Instant;
 
 use super::blocks::BlockReader;
@@ -14,6 +15,7 @@ use super::*;
 use crate::data::dump_format::SavedValue;
 use crate::data::dump_reader::DumpReader;
 use crate::data::load::Loader;
+use crate::data::partitions::Partitions;
 
 /// A backup before compression. Old backups must stay readable.
 const GOLDEN: &str = r#"{"sloop":"dump","format":1,"manifest":{"prefixHex":"3d","revisionFloor":7,"quorum":"local"}}

@@ -81,8 +81,12 @@ impl Removals {
     #[inline]
     pub fn stored_in(versions: &[Version]) -> Cow<'_, Removals> {
         let mut stored = versions.iter().filter_map(Version::removals);
-        let first = Cow::Borrowed(stored.next().unwrap_or(&NO_REMOVALS));
-        stored.fold(first, |all, next| Cow::Owned(all.with(next.floors.iter().copied(), &next.ttls)))
+        let first = stored.next().unwrap_or(&NO_REMOVALS);
+        if stored.clone().next().is_none() {
+            return Cow::Borrowed(first);
+        }
+        let ttls = Vec::from_iter(stored.clone().flat_map(|other| &other.ttls).copied());
+        Cow::Owned(first.with(stored.flat_map(|other| &other.floors).copied(), &ttls))
     }
 
     /// Returns the removals that are left when all of `versions` are replaced.
@@ -183,34 +187,13 @@ impl VersionSet {
     /// As [`VersionSet::create`], and [`ContextError::TooManyCounters`].
     pub fn replace(&self, first: Dot, write: Write, environment: &WriteEnvironment) -> Result<Replaced, ServerError> {
         let written_at = write.written_at;
-        let (mut seen, last_write) = match &write.supersedes {
-            Supersedes::All => (Removals::replacing(self), written_at),
-            Supersedes::Nothing | Supersedes::NothingInRestore => (Removals::default(), written_at),
-            Supersedes::Seen(context) => {
-                (context.removals.clone().ok_or(ContextError::TooManyCounters)?, context.last_write)
-            }
-        };
-        if environment.version < ClusterVersion::FIFTH {
-            seen.ttls.clear();
-        }
-        let ttls = match &write.supersedes {
-            // The writer's TTL may have been replaced since, which a coordinator knows if it has seen as much. After
-            // the grace period, the key may even have been collected and started again.
-            Supersedes::Seen(context)
-                if environment.version >= ClusterVersion::FIFTH
-                    && (self.history.covers_all(&context.history) || last_write <= environment.gc_before) =>
-            {
-                let covered = self.versions.iter().filter(|version| context.history.covers(version.dot));
-                key_ttl::removed(covered, self.logical_time())
-            }
-            _ => seen.ttls.clone(),
-        };
-        let awaited =
-            if let Supersedes::Seen(context) = &write.supersedes { context.awaited.clone() } else { Box::default() };
+        let (seen, ttls) = self.seen_by(&write, environment)?;
         let (dot, mut created) = self.create_and_reset(first, write, environment)?;
         let delta = created.delta();
-        let mut removals = Removals::stored_in(&self.versions).with(seen.floors.iter().copied(), &ttls);
-        let context = Context { removals: Some(seen), last_write, awaited, ..delta.context_without_removals() };
+        let floors = seen.removals.iter().flat_map(|removals| &removals.floors).copied();
+        let mut removals = Removals::stored_in(&self.versions).with(floors, &ttls);
+        let Context { history, logical_time, visible, .. } = delta.context_without_removals();
+        let context = Context { history, logical_time, visible, ..seen };
         if removals.is_empty() {
             return Ok(Replaced { created, dot, last: dot, context });
         }
@@ -227,6 +210,36 @@ impl VersionSet {
             versions.insert(index, Version { dot: last, logical_time, ..draft });
         }
         Ok(Replaced { created, dot, last, context })
+    }
+
+    /// Returns what the writer knows of removals, as a context without a history, and the TTLs that its write ends.
+    fn seen_by(
+        &self,
+        write: &Write,
+        environment: &WriteEnvironment,
+    ) -> Result<(Context, Vec<RemovedTtl>), ContextError> {
+        let has_ttls = environment.version >= ClusterVersion::FIFTH;
+        let mut seen = Context { last_write: write.written_at, ..Context::default() };
+        let mut known_ttls = None;
+        let mut removals = match &write.supersedes {
+            Supersedes::All => Removals::replacing(self),
+            Supersedes::Nothing | Supersedes::NothingInRestore => Removals::default(),
+            Supersedes::Seen(context) => {
+                (seen.last_write, seen.awaited) = (context.last_write, context.awaited.clone());
+                // The writer's TTL may have been replaced since, which a coordinator knows if it has seen as much.
+                // After the grace period, the key may even have been collected and started again.
+                if has_ttls && (self.history.covers_all(&context.history) || seen.last_write <= environment.gc_before) {
+                    let covered = self.versions.iter().filter(|version| context.history.covers(version.dot));
+                    known_ttls = Some(key_ttl::removed(covered, self.logical_time()));
+                }
+                context.removals.clone().ok_or(ContextError::TooManyCounters)?
+            }
+        };
+        if !has_ttls {
+            removals.ttls.clear();
+        }
+        let ttls = known_ttls.unwrap_or_else(|| removals.ttls.clone());
+        Ok((Context { removals: Some(removals), ..seen }, ttls))
     }
 
     /// Returns the sums that have a floor but no version, sorted. Their actors may still extend them.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use sloop_wire::limits::MAX_FIELDS;
+use sloop_wire::limits::{MAX_FIELDS, MAX_REMOVED_SUMS};
 
 use super::test_cluster::TestCluster;
 use crate::harness::{Reply, TestNode, eventually, sleep, try_exchange};
@@ -178,4 +178,35 @@ fn key_forgets_the_removed_counters_of_a_node_that_no_longer_writes_to_it() {
         context_bytes(cluster.node(2)) < 1_000
     });
     assert_eq!(cluster.node(0).get("/kv/k").ok()["counters"], json!({"n": adds}));
+}
+
+#[test]
+#[ignore = "stress"]
+fn key_with_too_many_removed_counters_rejects_new_ones_until_all_replicas_are_up() {
+    let mut cluster = TestCluster::new(3, &[]);
+    cluster.kill(2);
+    let names = Vec::from_iter((0..MAX_FIELDS).map(|i| i.to_string()));
+    let adds = json!({"add": Value::from_iter(names.iter().map(|name| (name, 1)))});
+    let patch = |node: &TestNode, body: &Value| send(node.http, "PATCH", "k?deadline_ms=30000", body).unwrap();
+    // Each crash leaves the floors of another actor.
+    for _ in 0..=MAX_REMOVED_SUMS / MAX_FIELDS {
+        eventually("the nodes reach each other", || cluster.node(0).get("/kv/other").status == 404);
+        patch(cluster.node(0), &adds).ok();
+        patch(cluster.node(1), &json!({"remove": names})).ok();
+        cluster.kill(0);
+        cluster.start(0);
+    }
+    eventually("the nodes reach each other", || cluster.node(1).get("/kv/other").status == 404);
+    let add = json!({"add": {"n": 1}});
+    assert!(patch(cluster.node(1), &add).error().contains("no new counter"));
+
+    // Only the rejected patches can ask for a sweep now.
+    cluster.stop(0);
+    cluster.stop(1);
+    cluster.start_all();
+    cluster.wait_for_liveness();
+    let primary = cluster.node(0).get("/admin/ring/k").ok()["replicas"][0]["name"].clone();
+    let other = (0..3).find(|index| primary != cluster.name(*index)).unwrap();
+    eventually("the key takes a new counter", || patch(cluster.node(other), &add).status == 200);
+    assert_eq!(cluster.node(2).get("/kv/k").ok()["counters"], json!({"n": 1}));
 }

@@ -452,7 +452,9 @@ impl Connection {
         {
             return drop(responder.send(Err(ServerError::NotFinalized { needed: 4, active: 3 }.into())));
         }
-        if !self.remote.has_lookup && matches!(request.requests(), [Request::Patch(Patch { is_lookup: true, .. }), ..])
+        if let [Request::Patch(Patch { is_lookup, copy, .. }), ..] = request.requests()
+            && ((*is_lookup && !self.remote.has_lookup)
+                || (copy.is_some() && !self.welcome.features.contains(Features::COPIES)))
         {
             return drop(responder.send(Err(ServerError::NotFinalized { needed: 5, active: 4 }.into())));
         }

@@ -20,7 +20,7 @@ use sloop_runtime::net::inbound::{Accepted, Caller};
 use sloop_runtime::net::slots::{ConnectionSlots, Slot};
 use sloop_runtime::net::{MAX_CLIENT_REQUESTS, MAX_PEER_REQUESTS};
 use sloop_tls::{Socket, Transport};
-use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
+use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::{
     ConnectionKind, Features, Handshake, HandshakeReply, Limits, MAX_HANDSHAKE_BYTES, SUPPORTED_VERSIONS, VersionRange,
     Welcome, encode_handshake_reply,
@@ -335,7 +335,8 @@ impl Acceptor {
         let bytes = |max: usize| u32::try_from(max).expect("a frame is far below 4 GiB");
         let (features, request_bytes, in_flight) = match handshake.kind {
             ConnectionKind::Client => {
-                (handshake.features.intersection(Features::CLIENT), MAX_REQUEST_FRAME_BYTES, MAX_CLIENT_REQUESTS)
+                let features = handshake.features.intersection(Features::CLIENT);
+                (features, features.max_request_bytes(), MAX_CLIENT_REQUESTS)
             }
             ConnectionKind::Peer | ConnectionKind::Membership | ConnectionKind::Gossip => (
                 handshake.features.intersection(self.node.identity.features()),

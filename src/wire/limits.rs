@@ -43,6 +43,10 @@ pub const MAX_FIELD_NAME_BYTES: usize = 255;
 /// The limit that replaces [`MAX_SIBLINGS`] in a restore. Each replica may have accepted that many before they merged.
 pub const MAX_RESTORED_SIBLINGS: usize = MAX_REPLICATION_FACTOR as usize * MAX_SIBLINGS;
 
+/// The limit that replaces [`MAX_FIELDS`] in a restore, where each sibling of a field counts. Every node that is cut
+/// off from the others may accept that many more.
+pub const MAX_RESTORED_FIELDS: usize = 100 * MAX_FIELDS;
+
 /// The limit that replaces [`MAX_VERSION_SET_BYTES`] in a restore. Such a key still fits into a response.
 pub const MAX_RESTORED_BYTES: usize = 63 * 1024 * 1024;
 

@@ -17,7 +17,8 @@
 //! 0x0d  group     key, options, if 32: watch, operation, count u32, repeated: kind u8 (0x01, 0x02 or 0x0b), body;
 //!                 between nodes only
 //! 0x0e  patch     key, options, if 32: age_ms u32, flags u8 (1 restore, 2 clear the TTL, 4 TTL per field,
-//!                 8 lookup, 16 seeks a majority), operation, count u32, repeated: field
+//!                 8 lookup, 16 seeks a majority, 32 copy), operation, count u32, repeated: field,
+//!                 if 32: context, count u32, repeated: saved
 //! 0x0f  changes   prefix length u16, prefix, cursor length u16, cursor, options
 //!
 //! key       = length u16, bytes
@@ -31,6 +32,8 @@
 //!           | 4 u8 (program), effect u8, tenant u64, length u32, code; between nodes only
 //! field     = name length u16, name, then 0 u8 (set), value | 1 u8 (remove) | 2 u8 (add), amount i64
 //!           | 3 u8 (set the count), count i64
+//! saved     = 0 u8 (no field) | 1 u8 (a value) or 2 u8 (a counter), name length u16, name;
+//!             then expires_at u64 (0 never), value
 //! watch     = 0 u8 (start) | 1 u8 (check), revision u64
 //! context   = length u32, bytes
 //! operation = length u16 (0 none), bytes
@@ -45,14 +48,18 @@ use super::codec::{
     Reader, Result, flag, put_bytes16, put_bytes32, put_key, put_key_or_none, put_list, put_operation, put_variant,
     unknown_tag,
 };
-use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_REQUEST_FRAME_BYTES, put_frame};
+use super::frame::{
+    CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES, put_frame,
+};
+use crate::codec::{field_bytes, get_field, put_field};
 use crate::limits::{
     MAX_BATCH_KEYS, MAX_CURSOR_BYTES, MAX_FIELD_NAME_BYTES, MAX_FIELDS, MAX_GROUP_REQUESTS, MAX_KEY_BYTES,
-    MAX_PAGE_KEYS,
+    MAX_PAGE_KEYS, MAX_RESTORED_FIELDS, MAX_RESTORED_SIBLINGS,
 };
 use crate::message::{
-    Change, ClientRequest, Delete, Edit, Expiry, FieldChange, Get, Group, ListChanges, ListKeys, Patch, PatchTtl,
-    Program, ProgramEffect, Put, Request, RequestOptions, SendTime, SetCondition, TouchCondition, Watch, WriteMode,
+    Change, ClientRequest, Delete, Edit, Expiry, FieldChange, Get, Group, KeyCopy, ListChanges, ListKeys, Patch,
+    PatchTtl, Program, ProgramEffect, Put, Request, RequestOptions, SavedValue, SendTime, SetCondition, TouchCondition,
+    Watch, WriteMode,
 };
 use crate::ring::Partition;
 use crate::ring_map::{get_layout_id, put_layout_id};
@@ -87,7 +94,7 @@ const SEND_TIME: u8 = 64;
 const NAMES: u8 = 128;
 
 /// The valid flags of a patch, in numerical order: whether it is a restore, and what it does to the TTL. Each may be
-/// combined with [`LOOKUP`] and [`SEEKS_MAJORITY`].
+/// combined with [`LOOKUP`], [`SEEKS_MAJORITY`] and [`COPY`].
 const PATCH_FLAGS: [(bool, PatchTtl); 6] = [
     (false, PatchTtl::Key),
     (true, PatchTtl::Key),
@@ -98,6 +105,7 @@ const PATCH_FLAGS: [(bool, PatchTtl); 6] = [
 ];
 const LOOKUP: u8 = 8;
 const SEEKS_MAJORITY: u8 = 16;
+const COPY: u8 = 32;
 
 /// Size of the smallest request in a batch: a read of a one-byte key.
 const MIN_REQUEST_BYTES: usize = 1 + 2 + 1 + OPTIONS_BYTES;
@@ -147,7 +155,8 @@ pub fn encode_request(
             ClientRequest::AnnounceDelete { .. } => 2,
             ClientRequest::Ring { .. } => 16,
         };
-    if bytes > MAX_REQUEST_FRAME_BYTES {
+    let is_copy = || matches!(message, ClientRequest::Single(Request::Patch(Patch { copy: Some(_), .. })));
+    if bytes > MAX_REQUEST_FRAME_BYTES && !(is_copy() && bytes <= MAX_RESPONSE_FRAME_BYTES) {
         return Err(RequestTooLarge { bytes });
     }
     out.reserve(bytes);
@@ -192,9 +201,12 @@ pub fn request_bytes(request: &Request) -> usize {
         Request::Put(put) => key + options + age + write_bytes(&put.mode) + 4 + put.value.len(),
         Request::Delete(delete) => key + options + age + write_bytes(&delete.mode),
         Request::Patch(patch) => {
-            let framing =
-                patch.changes.iter().map(|(_, change)| if let FieldChange::Set(_) = change { 3 + 4 } else { 3 });
-            key + options + age + write_bytes(&WriteMode::Blind) + 4 + framing.sum::<usize>() + patch.bytes()
+            let framing = |change: &FieldChange| if let FieldChange::Set(_) = change { 3 + 4 } else { 3 };
+            let change = |(name, change): &(Arc<str>, FieldChange)| framing(change) + name.len() + change.bytes();
+            let saved = |saved: &SavedValue| field_bytes(saved.field.as_ref()) + 8 + 4 + saved.value.len();
+            let copy = |copy: &KeyCopy| 4 + copy.context.len() + 4 + copy.values.iter().map(saved).sum::<usize>();
+            let changes: usize = patch.changes.iter().map(change).sum();
+            key + options + age + write_bytes(&WriteMode::Blind) + 4 + changes + patch.copy.as_deref().map_or(0, copy)
         }
         Request::Edit(edit) => {
             let change = match &edit.change {
@@ -251,10 +263,15 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             put_key(out, &patch.key);
             put_write_options(out, patch.options);
             put_variant(out, &PATCH_FLAGS, (patch.is_restore, patch.ttl));
-            *out.last_mut().expect("the flags were just written") |=
-                flag(patch.is_lookup, LOOKUP) | flag(patch.seeks_majority, SEEKS_MAJORITY);
+            *out.last_mut().expect("the flags were just written") |= flag(patch.is_lookup, LOOKUP)
+                | flag(patch.seeks_majority, SEEKS_MAJORITY)
+                | flag(patch.copy.is_some(), COPY);
             put_operation(out, patch.operation.as_ref());
             put_list(out, patch.changes.iter(), put_field_change);
+            if let Some(copy) = &patch.copy {
+                put_bytes32(out, &copy.context);
+                put_list(out, copy.values.iter(), put_saved_value);
+            }
         }
         Request::Edit(edit) => {
             out.put_u8(EDIT);
@@ -356,12 +373,13 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
         PATCH => {
             let (key, options) = (from.key()?, get_write_options(from)?);
             let flags = from.u8("patch flags")?;
-            let variant = PATCH_FLAGS.get(usize::from(flags & !(LOOKUP | SEEKS_MAJORITY)));
+            let variant = PATCH_FLAGS.get(usize::from(flags & !(LOOKUP | SEEKS_MAJORITY | COPY)));
             let &(is_restore, ttl) = variant.ok_or_else(|| unknown_tag("patch flags", flags))?;
             let operation = from.operation()?;
             let changes = from.list("fields of a patch", MAX_FIELDS, 3, get_field_change)?;
             let (is_lookup, seeks_majority) = (flags & LOOKUP != 0, flags & SEEKS_MAJORITY != 0);
-            Request::Patch(Patch { key, changes, ttl, is_restore, is_lookup, seeks_majority, operation, options })
+            let copy = if flags & COPY == 0 { None } else { Some(Box::new(get_copy(from)?)) };
+            Request::Patch(Patch { key, changes, copy, ttl, is_restore, is_lookup, seeks_majority, operation, options })
         }
         EDIT => Request::Edit(Edit {
             key: from.key()?,
@@ -545,6 +563,22 @@ fn get_field_change(from: &mut Reader) -> Result<(Arc<str>, FieldChange)> {
         tag => return Err(unknown_tag("field change", tag)),
     };
     Ok((name, change))
+}
+
+fn put_saved_value(out: &mut BytesMut, SavedValue { field, value, expires_at }: &SavedValue) {
+    put_field(out, field.as_ref());
+    out.put_u64_le(expires_at.map_or(0, |time| time.0.max(1)));
+    put_bytes32(out, value.as_bytes());
+}
+
+fn get_copy(from: &mut Reader) -> Result<KeyCopy> {
+    let context = from.context()?;
+    let values = from.list("values of a copy", MAX_RESTORED_SIBLINGS + MAX_RESTORED_FIELDS, 1 + 8 + 4, |from| {
+        let field = get_field(from)?;
+        let expires_at = Some(WallTime(from.u64("expires at")?)).filter(|time| time.0 != 0);
+        Ok(SavedValue { field, value: from.value()?, expires_at })
+    })?;
+    Ok(KeyCopy { context, values })
 }
 
 fn put_watch(out: &mut BytesMut, watch: Watch) {

@@ -8,18 +8,23 @@
 //! {"key":"e","fieldsExpireAtMillis":7,"siblings":[{"counter":"n","value":"3"}]}
 //! {"keys":4}                                                             trailer, which detects truncation
 //! ```
-//! Siblings are sorted and have no dots or write timestamps, so that the same data produces identical lines on every
-//! cluster. The header and the trailer may have a [`Manifest`].
+//! Siblings are in the order of their writes, and have no dots or timestamps, so that a copy has the same lines as its
+//! source. The header and the trailer may have a [`Manifest`].
 //!
 //! Format 2 holds changes, so a key may occur again, and has no siblings if it was deleted. A line such as
 //! `{"cursor":".."}` gives the position in the change feed after the keys before it.
 
+use std::fmt;
+
 use base64::Engine as _;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::de::{Error as _, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 use sloop_client::{Entry, Key, Sibling, Value};
 use sloop_control::http::fields::FieldName;
+use sloop_wire::limits::{MAX_RESTORED_FIELDS, MAX_RESTORED_SIBLINGS};
 use sloop_wire::message::Field;
+pub(super) use sloop_wire::message::SavedValue;
 use sloop_wire::types::WallTime;
 
 use super::manifest::Manifest;
@@ -30,6 +35,9 @@ const FORMAT: u32 = 1;
 /// The format of `sloop changes` and of incremental backups, which sloop 0.3 must not take for complete dumps.
 const CHANGES_FORMAT: u32 = 2;
 
+/// How much of an invalid line is searched for the number of a later format.
+const MAX_HEADER_BYTES: usize = 1024 * 1024;
+
 /// One line of a dump.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Line {
@@ -37,31 +45,6 @@ pub(super) enum Line {
     Key(Key, Vec<SavedValue>),
     Cursor(String),
     Trailer { keys: u64, manifest: Manifest },
-}
-
-/// A value and its own expiry time. That of a counter is its count in decimal. As in a replica, the TTL of the key is a
-/// field with an empty name.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct SavedValue {
-    pub(super) field: Option<Field>,
-    pub(super) value: Value,
-    pub(super) expires_at: Option<WallTime>,
-}
-
-impl SavedValue {
-    fn key_ttl(expires_at: WallTime) -> SavedValue {
-        let field = Some(Field { name: "".into(), is_counter: false });
-        SavedValue { field, value: Value::default(), expires_at: Some(expires_at) }
-    }
-
-    pub(super) fn is_key_ttl(&self) -> bool {
-        self.field.as_ref().is_some_and(|field| field.name.is_empty())
-    }
-
-    /// Returns the size of the value and its field's name, in bytes.
-    pub(super) fn bytes(&self) -> usize {
-        self.value.len() + self.field.as_ref().map_or(0, |field| field.name.len())
-    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -102,6 +85,7 @@ struct KeyJson {
     key_base64: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     fields_expire_at_millis: Option<u64>,
+    #[serde(deserialize_with = "bounded_siblings")]
     siblings: Vec<SiblingJson>,
 }
 
@@ -147,7 +131,7 @@ pub(super) fn fields_expire_at(values: &[SavedValue]) -> Option<WallTime> {
     values.iter().find(|saved| saved.is_key_ttl())?.expires_at
 }
 
-/// Returns the live values of a key, sorted. A field has only its latest value, since a dump has no timestamps.
+/// Returns the live values of a key, sorted by field, and then from the earliest to the latest.
 pub(super) fn values(entry: &Entry) -> Vec<SavedValue> {
     let key_expiry = entry.reply().fields_expire_at;
     let value = |sibling: &Sibling| SavedValue {
@@ -158,10 +142,10 @@ pub(super) fn values(entry: &Entry) -> Vec<SavedValue> {
             _ => sibling.expires_at,
         },
     };
-    let mut values: Vec<SavedValue> =
-        entry.reply().opaque_values().chain(entry.reply().latest_fields().into_values()).map(value).collect();
-    values.extend(key_expiry.map(SavedValue::key_ttl));
-    values.sort();
+    let mut siblings = Vec::from_iter(&entry.reply().siblings);
+    siblings.sort_by_key(|sibling| (sibling.written_at, sibling.dot));
+    let mut values = Vec::from_iter(siblings.into_iter().map(value).chain(key_expiry.map(SavedValue::key_ttl)));
+    values.sort_by(|left, right| left.field.cmp(&right.field));
     values
 }
 
@@ -214,7 +198,34 @@ pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
     };
     let mut values: Vec<SavedValue> = siblings.into_iter().map(value).collect::<Result<_, String>>()?;
     values.extend(fields_expire_at_millis.map(WallTime).map(SavedValue::key_ttl));
+    SavedValue::validate_all(&key, &values)?;
     Ok(Line::Key(key, values))
+}
+
+/// Reads the siblings of a line, and gives up as soon as there are too many, before they fill the memory.
+fn bounded_siblings<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<SiblingJson>, D::Error> {
+    struct Bounded;
+    impl<'de> Visitor<'de> for Bounded {
+        type Value = Vec<SiblingJson>;
+
+        fn expecting(&self, f: &mut fmt::Formatter) -> fmt::Result {
+            f.write_str("a list of siblings")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<SiblingJson>, A::Error> {
+            let mut siblings = Vec::new();
+            while let Some(sibling) = list.next_element()? {
+                if siblings.len() == MAX_RESTORED_SIBLINGS + MAX_RESTORED_FIELDS {
+                    return Err(A::Error::custom(format_args!(
+                        "a key can have at most {MAX_RESTORED_SIBLINGS} siblings and {MAX_RESTORED_FIELDS} fields"
+                    )));
+                }
+                siblings.push(sibling);
+            }
+            Ok(siblings)
+        }
+    }
+    from.deserialize_seq(Bounded)
 }
 
 /// Explains why a line is invalid. It may be the header of a later format, which can have any other fields.
@@ -223,7 +234,7 @@ fn parse_error(line: &[u8], error: &serde_json::Error) -> String {
     struct AnyHeader {
         format: u32,
     }
-    match serde_json::from_slice(line) {
+    match serde_json::from_slice(&line[..line.len().min(MAX_HEADER_BYTES)]) {
         Ok(AnyHeader { format }) if !(FORMAT..=CHANGES_FORMAT).contains(&format) => {
             format!("the dump has format {format}, but this version of sloop reads formats up to {CHANGES_FORMAT}")
         }

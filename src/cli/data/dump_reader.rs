@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::{mem, thread, vec};
 
 use sloop_client::Key;
+use sloop_wire::types::WallTime;
 use tokio::sync::mpsc;
 
 use super::dump_format::{self, Line, SavedValue};
@@ -12,6 +13,9 @@ use crate::command::CliError;
 
 /// Maximum length of a line, which fits the largest possible key with all its siblings.
 pub(super) const MAX_LINE_BYTES: u64 = 160 * 1024 * 1024;
+
+/// The start of 1974. As a number of seconds, it is thousands of years away.
+const MIN_EXPIRY_MS: u64 = 126_230_400_000;
 
 /// Reads a dump on another thread, so that writes continue while the input is idle.
 pub(super) struct BackgroundReader {
@@ -25,10 +29,10 @@ impl BackgroundReader {
         thread::Builder::new().name("input".to_owned()).spawn(move || {
             let mut batch = vec![];
             loop {
-                let line = dump.next_line();
+                let line = dump.next_line().and_then(|line| dump.check_expiry_times(line));
                 let is_last = matches!(line, Ok(Line::Trailer { .. }) | Err(_));
                 batch.push(line);
-                let may_block = !dump.reader.buffer().contains(&b'\n');
+                let may_block = !dump.reader.buffer().trim_ascii_start().contains(&b'\n');
                 let is_closed = (is_last || may_block) && sender.blocking_send(mem::take(&mut batch)).is_err();
                 if is_last || is_closed {
                     return;
@@ -99,14 +103,24 @@ impl<R: Read> DumpReader<R> {
             }
             Line::Trailer { manifest, .. } => {
                 self.manifest = manifest.clone();
-                while self.read_line()? {
-                    if !self.line.trim_ascii().is_empty() {
-                        return Err(self.error("data follows the end of the dump: load one dump at a time"));
-                    }
+                if self.read_line()? {
+                    return Err(self.error("data follows the end of the dump: load one dump at a time"));
                 }
             }
         }
         Ok(line)
+    }
+
+    /// Rejects a time in seconds, or a duration, which would delete the key as expired. People write those by hand.
+    fn check_expiry_times(&self, line: Line) -> Result<Line, CliError> {
+        let Line::Key(_, values) = &line else { return Ok(line) };
+        match values.iter().filter_map(|saved| saved.expires_at).find(|time| time.0 < MIN_EXPIRY_MS) {
+            Some(WallTime(time)) => Err(self.error(&format!(
+                "the expiry time {time} is before 1974: give it in milliseconds since 1970, not in seconds, or leave \
+                 it out for a value that never expires"
+            ))),
+            None => Ok(line),
+        }
     }
 
     fn parse_line(&mut self) -> Result<Line, CliError> {
@@ -116,8 +130,17 @@ impl<R: Read> DumpReader<R> {
         dump_format::parse(&self.line).map_err(|error| self.error(&error))
     }
 
-    /// Reads the next line. Returns false at the end of the input.
+    /// Reads the next line that is not blank. Returns false at the end of the input.
     fn read_line(&mut self) -> Result<bool, CliError> {
+        while self.read_any_line()? {
+            if !self.line.trim_ascii().is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn read_any_line(&mut self) -> Result<bool, CliError> {
         self.line_number += 1;
         self.line.clear();
         match self.reader.by_ref().take(MAX_LINE_BYTES + 1).read_until(b'\n', &mut self.line) {

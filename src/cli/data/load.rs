@@ -1,9 +1,9 @@
 //! `sloop load`.
 //!
 //! After a load, each key in the dump has exactly the dump's unexpired values, and is absent if there are none. Other
-//! keys are untouched. Keys that already match are skipped, so an interrupted load can simply be repeated. Concurrent
-//! writes by other clients survive as siblings. A linearizable key is written by compare-and-set, and gets a new
-//! revision.
+//! keys are untouched. Each key changes in one step, and keys that already match are skipped, so an interrupted load can
+//! simply be repeated. Concurrent writes by other clients survive as siblings. A linearizable key is written by
+//! compare-and-set, and gets a new revision.
 //!
 //! A cursor is saved only after all keys before it have been written, so a load that is killed never skips a change.
 
@@ -11,22 +11,21 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Read;
 use std::path::PathBuf;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use argh::FromArgs;
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use serde_json::json;
-use sloop_client::{Client, Key, Operation, OperationId, WriteMode, WriteResult};
-use sloop_wire::message::{Expiry, ServerError, write_digest};
-use sloop_wire::types::WallTime;
+use sloop_client::{Client, Key, ServerError};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::cursor_file::CursorFile;
-use super::dump_format::{self, Line, SavedValue};
+use super::dump_format::{Line, SavedValue};
 use super::dump_reader::{BackgroundReader, DumpReader};
-use super::load_fields::replace_with_fields;
+use super::load_key::{Effect, Keep, load_key};
 use super::manifest::Manifest;
-use super::retry::with_retries;
+use super::retry::{Retries, with_retries};
 use super::run::{CommandResult, input, key_error, run};
 use super::throttle::Throttle;
 use crate::command::{CliError, CommandOutput};
@@ -81,9 +80,10 @@ impl Load {
             return Err(CliError::usage("--keep would skip changes for good: omit it or --save-cursor"));
         }
         let prefix = parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to load all keys")?;
-        let mut loader = Loader::new(client, self.keep, None);
+        let mut loader = Loader::new(client, if self.keep { Keep::Values } else { Keep::Nothing }, None);
         let cursor_file = self.save_cursor.as_deref().map(CursorFile::open).transpose()?;
-        let lines = BackgroundReader::spawn(DumpReader::open(input)?)?;
+        let text = DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input);
+        let lines = BackgroundReader::spawn(DumpReader::open(text)?)?;
         let result = loader.write_lines(lines, &prefix, cursor_file).await;
         let result = loader.finish(result).await;
         let loaded = loader.stats;
@@ -95,8 +95,10 @@ impl Load {
         let mut notes = Vec::from_iter(manifest.quorum_note());
         let mut output = CommandOutput::default();
         if self.json {
-            let LoadStats { keys, written, expired, .. } = loaded;
-            output = CommandOutput::json(&json!({ "keys": keys, "written": written, "expiredValues": expired }));
+            let LoadStats { keys, written, replaced, deleted, expired, .. } = loaded;
+            output = CommandOutput::json(&json!({
+                "keys": keys, "written": written, "replaced": replaced, "deleted": deleted, "expiredValues": expired
+            }));
         } else {
             notes.push(loaded.to_string());
         }
@@ -109,15 +111,18 @@ impl Load {
 pub(super) struct LoadStats {
     keys: u64,
     written: u64,
+    /// How many of the written keys had other values, and how many have none now.
+    replaced: u64,
+    deleted: u64,
     /// Number of values that were skipped because they had expired.
     expired: u64,
-    /// Keys that exceed the sibling limit. A dump can contain them, because concurrent writes on different nodes can
-    /// push a key over the limit.
+    /// Keys that exceed the limits of a write. A dump can contain them, because concurrent writes on different nodes
+    /// can push a key over those.
     oversized_keys: Vec<String>,
 }
 
 impl LoadStats {
-    /// Fails if some values could not be written.
+    /// Fails if some keys could not be written.
     pub(super) fn check(&self) -> Result<(), CliError> {
         if self.oversized_keys.is_empty() {
             return Ok(());
@@ -128,8 +133,8 @@ impl LoadStats {
             more => format!(" and {more} more"),
         };
         Err(CliError::failure(format!(
-            "{self}. These keys lack some of their values, because only a token with the admin permission may \
-             restore that many: {}{more}",
+            "{self}. These keys were not loaded, because only a token with the admin permission may restore that \
+             many values: {}{more}",
             named.join(", ")
         )))
     }
@@ -137,8 +142,14 @@ impl LoadStats {
 
 impl fmt::Display for LoadStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let LoadStats { keys, written, expired, .. } = self;
+        let LoadStats { keys, written, replaced, deleted, expired, .. } = self;
         write!(f, "{keys} keys: {written} written, {} unchanged", keys - written)?;
+        if *replaced > 0 {
+            write!(f, "; {replaced} had other values, which were replaced")?;
+        }
+        if *deleted > 0 {
+            write!(f, "; {deleted} were deleted")?;
+        }
         if *expired > 0 {
             write!(f, "; {expired} values were left out, because they have expired")?;
         }
@@ -150,16 +161,15 @@ impl fmt::Display for LoadStats {
 pub(super) struct Loader {
     client: Client,
     throttle: Throttle,
-    /// Whether to skip keys that already have different values in the cluster.
-    keep: bool,
+    keep: Keep,
     pub(super) stats: LoadStats,
-    writes: JoinSet<(Key, sloop_client::Result<KeyOutcome>)>,
+    writes: JoinSet<(Key, sloop_client::Result<(Effect, u64)>)>,
     /// The keys that are being written, with the total size of their values.
     in_flight: BTreeMap<Key, usize>,
 }
 
 impl Loader {
-    pub(super) fn new(client: Client, keep: bool, rate: Option<u64>) -> Loader {
+    pub(super) fn new(client: Client, keep: Keep, rate: Option<u64>) -> Loader {
         Loader {
             client,
             throttle: Throttle::new(rate),
@@ -177,6 +187,31 @@ impl Loader {
         is_wanted: impl FnMut(&Key) -> bool,
     ) -> Result<(), CliError> {
         let result = self.write_all(dump, is_wanted).await;
+        self.finish(result).await
+    }
+
+    /// Deletes the keys with this prefix that `is_saved` rejects. When it returns, no write is in flight.
+    pub(super) async fn prune(&mut self, prefix: &[u8], is_saved: impl Fn(&Key) -> bool) -> Result<(), CliError> {
+        let result = async {
+            self.client.announce_delete(prefix).await?;
+            let quorum = with_retries(|| self.client.cluster_wide_quorum()).await?;
+            let mut listing = self.client.list(prefix.to_vec()).strict().quorum(quorum);
+            let mut retries = Retries::default();
+            loop {
+                match listing.next_page().await {
+                    Ok(None) => return Ok(()),
+                    Ok(Some(page)) => {
+                        retries = Retries::default();
+                        for key in page.into_iter().filter(|key| !is_saved(key)) {
+                            self.throttle.admit(&key, &[]).await;
+                            self.write(key, vec![]).await?;
+                        }
+                    }
+                    Err(error) => retries.wait(error).await?,
+                }
+            }
+        };
+        let result = Box::pin(result).await;
         self.finish(result).await
     }
 
@@ -255,13 +290,8 @@ impl Loader {
         let client = self.client.clone();
         let keep = self.keep;
         self.writes.spawn(async move {
-            loop {
-                match load_key(&client, &key, values.clone(), keep).await {
-                    // A linearizable key has changed since the read, perhaps through an earlier attempt.
-                    Err(sloop_client::Error::Server(ServerError::PreconditionFailed { .. })) => {}
-                    written => return (key, written),
-                }
-            }
+            let loaded = Box::pin(load_key(&client, &key, values, keep)).await;
+            (key, loaded)
         });
         Ok(())
     }
@@ -271,15 +301,16 @@ impl Loader {
         let (key, written) = done?;
         self.in_flight.remove(&key);
         match written {
-            Ok(KeyOutcome { is_written, expired }) => {
+            Ok((effect, expired)) => {
                 self.stats.expired += expired;
                 self.stats.keys += 1;
-                self.stats.written += u64::from(is_written);
+                self.stats.written += u64::from(effect != Effect::Unchanged);
+                self.stats.replaced += u64::from(effect == Effect::Replaced);
+                self.stats.deleted += u64::from(effect == Effect::Deleted);
                 Ok(())
             }
             Err(sloop_client::Error::Server(ServerError::VersionLimit(_))) => {
                 self.stats.keys += 1;
-                self.stats.written += 1;
                 self.stats.oversized_keys.push(key.to_string());
                 Ok(())
             }
@@ -289,129 +320,19 @@ impl Loader {
     }
 }
 
-/// The result of loading one key.
-struct KeyOutcome {
-    is_written: bool,
-    /// Number of values that the cluster rejected because they had expired.
-    expired: u64,
-}
-
-/// Replaces the values of a key with the unexpired ones among `values`. The cluster decides which have expired, because
-/// the local clock may be wrong. With `keep`, a key that has any other value is left alone.
-async fn load_key(
-    client: &Client,
-    key: &Key,
-    mut values: Vec<SavedValue>,
-    keep: bool,
-) -> sloop_client::Result<KeyOutcome> {
-    let entry = with_retries(|| client.get(key)).await?;
-    let mut current = dump_format::values(&entry);
-    if keep && !entry.is_absent() && current.iter().any(|value| !values.contains(value)) {
-        return Ok(KeyOutcome { is_written: false, expired: 0 });
-    }
-    // Sort by expiry, so that expired values come first. If the key already has exactly the remaining values, nothing
-    // is written.
-    for list in [&mut current, &mut values] {
-        list.sort();
-        list.sort_by_key(|saved| (saved.expires_at.is_none(), saved.expires_at));
-    }
-    let context = WriteMode::from(&entry);
-    let mut is_replaced = false;
-    let mut expired = 0;
-    if values.iter().any(|saved| saved.field.is_some()) {
-        if values[0].expires_at.is_some() {
-            let now_ms = with_retries(|| client.info()).await?.time_ms;
-            let has_passed = |time: Option<WallTime>| time.is_some_and(|time| time.0 <= now_ms);
-            let is_key_expired = has_passed(dump_format::fields_expire_at(&values));
-            let is_expired =
-                |saved: &mut SavedValue| has_passed(saved.expires_at) || (is_key_expired && saved.field.is_some());
-            expired += values.extract_if(.., is_expired).filter(|saved| !saved.is_key_ttl()).count() as u64;
-        }
-        if current == values {
-            return Ok(KeyOutcome { is_written: false, expired });
-        }
-        expired += replace_with_fields(client, &entry, &values).await?;
-        values.retain(|saved| saved.field.is_none());
-        is_replaced = true;
-    }
-    for (i, saved) in values.iter().enumerate() {
-        if !is_replaced && current == values[i..] {
-            return Ok(KeyOutcome { is_written: false, expired });
-        }
-        let SavedValue { value, expires_at, .. } = saved.clone();
-        let digest = write_digest(Some(&value), &context, expires_at.map(Expiry::At));
-        let mode = if is_replaced { WriteMode::Sibling } else { context.clone() };
-        let put = |mode: &WriteMode| {
-            let put = with_id(client.put(key, value.clone()).context(mode.clone()), key, i, digest);
-            match expires_at {
-                Some(time) => put.expires_at(UNIX_EPOCH + Duration::from_millis(time.0)),
-                None => put,
-            }
-        };
-        let mut written = with_retries(|| put(&mode)).await;
-        if is_replaced && matches!(written, Err(sloop_client::Error::Server(ServerError::VersionLimit(_)))) {
-            match with_retries(|| put(&WriteMode::RestoredSibling)).await {
-                Err(sloop_client::Error::Server(ServerError::Forbidden { .. })) => {}
-                result => written = result,
-            }
-        }
-        match written {
-            Ok(_) => is_replaced = true,
-            Err(sloop_client::Error::Server(ServerError::AlreadyExpired { .. })) => expired += 1,
-            Err(error) => return Err(error),
-        }
-    }
-    if !is_replaced && !current.is_empty() {
-        let digest = write_digest(None, &context, None);
-        with_retries(|| with_id(client.delete(key).context(context.clone()), key, 0, digest)).await?;
-    }
-    Ok(KeyOutcome { is_written: is_replaced || !current.is_empty(), expired })
-}
-
-/// Derives an operation ID from a write and the state that it replaces. This makes it safe to repeat a killed load
-/// immediately, because a late write from the first run is deduplicated. On a linearizable key, the condition of
-/// the write does that.
-fn with_id(write: Operation<WriteResult>, key: &Key, index: usize, digest: u64) -> Operation<WriteResult> {
-    if key.is_linearizable() {
-        return write;
-    }
-    write.operation_id(OperationId::new(format!("load-{digest:016x}-{index}")).expect("it has fewer than 64 bytes"))
-}
-
 #[cfg(test)]
 mod tests {
-    use sloop_wire::types::Value;
-
     use super::*;
-
-    #[tokio::test]
-    async fn skips_value_that_expires_during_load() {
-        sloop_testkit::ignore_stalls();
-        let node = sloop_testkit::TestNode::start().await.unwrap();
-        let client = Client::connect(node.addr()).await.unwrap();
-        let key = Key::new("k").unwrap();
-        let saved = |value, expires_at| SavedValue { field: None, value: Value::new(value).unwrap(), expires_at };
-        let expired = saved("a", Some(WallTime(7)));
-        let permanent = saved("b", None);
-        client.put(&key, "old").await.unwrap();
-
-        load_key(&client, &key, vec![expired.clone(), permanent.clone()], false).await.unwrap();
-        assert_eq!(dump_format::values(&client.get(&key).await.unwrap()), [permanent]);
-        let again = load_key(&client, &key, vec![saved("b", None), expired.clone()], false).await.unwrap();
-        assert_eq!((again.is_written, again.expired), (false, 1));
-        load_key(&client, &key, vec![expired], false).await.unwrap();
-        assert!(client.get(&key).await.unwrap().is_absent());
-    }
 
     #[test]
     fn error_lists_first_oversized_keys() {
         let loaded = |count: u32| {
             let oversized_keys = (0..count).map(|key| format!("k{key}")).collect();
-            LoadStats { keys: 30, written: 30, expired: 0, oversized_keys }
+            LoadStats { keys: 30, written: 30, oversized_keys, ..LoadStats::default() }
         };
         assert!(loaded(0).check().is_ok());
         let message = |count| loaded(count).check().unwrap_err().message;
-        assert!(message(2).ends_with("that many: k0, k1"), "{}", message(2));
+        assert!(message(2).ends_with("that many values: k0, k1"), "{}", message(2));
         assert!(message(23).ends_with("k18, k19 and 3 more"), "{}", message(23));
     }
 }

@@ -21,7 +21,7 @@ mod sizes;
 mod dump;
 mod cursor_file;
 mod changes;
-mod load_fields;
+mod load_key;
 mod load;
 mod backup;
 

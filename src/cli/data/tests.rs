@@ -334,7 +334,10 @@ async fn loading_a_dump_twice_changes_nothing() {
     let to = Shell::start().await;
     to.put(&["key 7", "an old value"]).await.unwrap();
     to.put(&["another", "1"]).await.unwrap();
-    assert_eq!(to.load(&[], &dump).await.unwrap(), "254 keys: 254 written, 0 unchanged");
+    assert_eq!(
+        to.load(&[], &dump).await.unwrap(),
+        "254 keys: 254 written, 0 unchanged; 1 had other values, which were replaced"
+    );
     assert_eq!(stdout(to.get(&["another"]).await), "1", "other keys are not touched");
     to.del(&["another"]).await.unwrap();
     assert_eq!(to.dump(&[]).await, dump, "equal contents give equal bytes");
@@ -342,7 +345,10 @@ async fn loading_a_dump_twice_changes_nothing() {
     assert_eq!(to.load(&[], &dump).await.unwrap(), "254 keys: 0 written, 254 unchanged");
     to.put(&["key 7", "a new value"]).await.unwrap();
     assert_eq!(to.load(&["--keep"], &dump).await.unwrap(), "254 keys: 0 written, 254 unchanged");
-    assert_eq!(to.load(&[], &dump).await.unwrap(), "254 keys: 1 written, 253 unchanged");
+    assert_eq!(
+        to.load(&[], &dump).await.unwrap(),
+        "254 keys: 1 written, 253 unchanged; 1 had other values, which were replaced"
+    );
     assert_eq!(from.load(&[], &dump).await.unwrap(), "254 keys: 0 written, 254 unchanged");
 }
 
@@ -355,10 +361,13 @@ async fn load_preserves_expiry_and_skips_expired_values() {
     assert_eq!(to.load(&[], &dump).await.unwrap(), "1 keys: 1 written, 0 unchanged");
     assert_eq!(to.dump(&[]).await, dump);
 
-    let line = "{\"key\":\"session\",\"siblings\":[{\"value\":\"0\",\"expiresAtMillis\":7}]}\n";
+    let line = "{\"key\":\"session\",\"siblings\":[{\"value\":\"0\",\"expiresAtMillis\":1000000000000}]}\n";
     let result =
         to.load(&[], &format!("{}\n{line}{{\"keys\":1}}\n", dump_format::header(Manifest::default()))).await.unwrap();
-    assert_eq!(result, "1 keys: 1 written, 0 unchanged; 1 values were left out, because they have expired");
+    assert_eq!(
+        result,
+        "1 keys: 1 written, 0 unchanged; 1 were deleted; 1 values were left out, because they have expired"
+    );
     assert!(to.client.get("session").await.unwrap().is_absent());
 }
 
@@ -437,7 +446,7 @@ fn entry(key: &[u8], siblings: &[(&[u8], Option<u64>)]) -> Entry {
 fn dump_format_is_stable() {
     assert_eq!(dump_format::header(Manifest::default()), "{\"sloop\":\"dump\",\"format\":1}");
     assert_eq!(dump_format::trailer(2, Manifest::default()), "{\"keys\":2}");
-    let entry = entry(b"\xff", &[("zwei Äpfel\n".as_bytes(), None), (&[0, 1, 2, 0xff], Some(1_728_000_000_000))]);
+    let entry = entry(b"\xff", &[(&[0, 1, 2, 0xff], Some(1_728_000_000_000)), ("zwei Äpfel\n".as_bytes(), None)]);
     let golden = "{\"keyBase64\":\"/w==\",\"siblings\":[{\"valueBase64\":\"AAEC/w==\",\
                   \"expiresAtMillis\":1728000000000},{\"value\":\"zwei Äpfel\\n\"}]}";
     assert_eq!(dump_format::entry(entry.key(), &dump_format::values(&entry)), golden);
@@ -571,11 +580,84 @@ async fn load_replaces_the_ttl_of_a_key() {
 }
 
 #[tokio::test]
+async fn copy_has_the_same_latest_sibling() {
+    let (from, to) = (Shell::start().await, Shell::start().await);
+    for (key, value, ttl) in [("a", "1", "2h"), ("a", "2", "1h"), ("b", "2", "1h"), ("b", "1", "2h")] {
+        from.put(&[key, value, "--context", "none", "--ttl", ttl]).await.unwrap();
+    }
+    let dump = from.dump(&[]).await;
+    to.load(&[], &dump).await.unwrap();
+    for (key, latest) in [("a", b"2"), ("b", b"1")] {
+        assert_eq!(to.get(&[key]).await.unwrap().output.0, latest);
+    }
+    assert_eq!(to.dump(&[]).await, dump);
+}
+
+#[tokio::test]
+async fn load_that_fails_at_any_request_leaves_a_key_whole() {
+    let fields = (0..1_500).map(|i| format!(r#"{{"field":"f{i:04}","value":"x"}},"#)).collect::<String>();
+    let siblings = format!(r#"{{"value":"2"}},{{"value":"1"}},{fields}{{"counter":"n","value":"3"}}"#);
+    let after = dump_of(&format!(r#"{{"key":"k","fieldsExpireAtMillis":4000000000000,"siblings":[{siblings}]}}"#));
+    for requests in 0.. {
+        let shell = Shell::start().await;
+        shell.patch("k --set a=1 --add n=5").await;
+        let before = shell.dump(&[]).await;
+        for _ in 0..requests {
+            shell.node.inject(Fault::None).await;
+        }
+        shell.node.inject(Fault::Reject(ServerError::Forbidden { reason: "no".into() })).await;
+        let is_loaded = shell.load(&[], &after).await.is_ok();
+        // The fault is still waiting if the load has succeeded.
+        assert_eq!(shell.client.ping().await.is_err(), is_loaded);
+        assert_eq!(&shell.dump(&[]).await, if is_loaded { &after } else { &before }, "after {requests} requests");
+        if is_loaded {
+            break;
+        }
+    }
+}
+
+#[tokio::test]
+async fn load_refuses_an_impossible_line_before_it_touches_the_key() {
+    let shell = Shell::start().await;
+    for key in ["k", "=k"] {
+        shell.put(&[key, "old"]).await.unwrap();
+    }
+    let before = shell.dump(&[]).await;
+    let repeated = |sibling: &str, count| vec![sibling; count].join(",");
+    for (key, siblings, reason) in [
+        ("k", repeated(r#"{"value":""}"#, 3_201), "3201 siblings, but the limit is 3200"),
+        ("k", repeated(r#"{"value":""}"#, 200_000), "at most 3200 siblings and 100000 fields"),
+        ("k", repeated(r#"{"field":"f","value":""}"#, 100_001), "100001 fields, but the limit is 100000"),
+        ("k", repeated(r#"{"counter":"n","value":"1"}"#, 2), "the counter \"n\" twice"),
+        ("k", r#"{"value":"1"},{"counter":"n","value":"1.5"}"#.to_owned(), "not an integer"),
+        ("k", r#"{"value":"1","expiresAtMillis":1893456000}"#.to_owned(), "not in seconds"),
+        ("k", r#"{"value":"1","expiresAtMillis":0}"#.to_owned(), "never expires"),
+        ("k", r#"{"value":"1"},{"value":"2","expiresAtMillis":1893456000000000}"#.to_owned(), "100 years"),
+        ("=k", repeated(r#"{"value":"1"}"#, 2), "only one value"),
+    ] {
+        let error = shell.load(&[], &dump_of(&format!(r#"{{"key":"{key}","siblings":[{siblings}]}}"#))).await;
+        assert!(error.as_ref().unwrap_err().contains(reason), "{error:?}");
+        assert_eq!(shell.dump(&[]).await, before, "{reason}");
+    }
+}
+
+#[tokio::test]
+async fn load_reads_a_dump_as_editors_save_it() {
+    let dump = dump_of(r#"{"key":"ä","siblings":[{"value":"ö"}]}"#);
+    let edited = format!("\u{feff}\r\n{}", dump.replace('\n', "\r\n \r\n"));
+    for bytes in [edited.clone().into_bytes(), edited.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+        let shell = Shell::start().await;
+        Load::from_args(&["load"], &[]).unwrap().execute(shell.client.clone(), io::Cursor::new(bytes)).await.unwrap();
+        assert_eq!(shell.dump(&[]).await, dump);
+    }
+}
+
+#[tokio::test]
 async fn load_skips_the_fields_of_an_expired_key() {
     let shell = Shell::start().await;
     shell.patch("k --add n=5 --ttl 1h").await;
-    let line =
-        r#"{"key":"k","fieldsExpireAtMillis":7,"siblings":[{"field":"a","value":"1"},{"counter":"n","value":"3"}]}"#;
+    let line = r#"{"key":"k","fieldsExpireAtMillis":1000000000000,"siblings":[{"field":"a","value":"1"},"#;
+    let line = &format!(r#"{line}{{"counter":"n","value":"3"}}]}}"#);
     assert!(shell.load(&[], &dump_of(line)).await.unwrap().contains("2 values were left out"));
     let entry = shell.client.get("k").await.unwrap();
     assert!(entry.is_absent() && entry.fields_expire_at().is_none());
@@ -605,7 +687,7 @@ async fn changes_and_load_keep_a_copy() {
     assert!(text.starts_with("{\"sloop\":\"dump\",\"format\":2}\n"), "{text}");
     assert!(text.contains("{\"key\":\"d\",\"siblings\":[]}\n"), "{text}");
     assert!(text.lines().nth_back(1).unwrap().starts_with("{\"cursor\":\""), "{text}");
-    assert_eq!(copy().await, "3 keys: 3 written, 0 unchanged");
+    assert_eq!(copy().await, "3 keys: 3 written, 0 unchanged; 3 were deleted");
     from.put(&["a", "1"]).await.unwrap();
     assert_eq!(copy().await, "1 keys: 1 written, 0 unchanged");
 

@@ -2,12 +2,17 @@
 
 use bytes::Bytes;
 use sloop_wire::limits::{MAX_FIELDS, MAX_REMOVED_SUMS};
-use sloop_wire::message::{ContextError, EditError, Expiry, FieldChange, Patch, PatchTtl, ServerError, VersionLimit};
-use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
+use sloop_wire::message::{
+    ContextError, EditError, Expiry, Field, FieldChange, KeyCopy, Patch, PatchTtl, SavedValue, ServerError,
+    VersionLimit,
+};
+use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 use super::deletion::{Deletion, GcQueue};
 use super::encoding::{decode_versions, encode_versions};
-use super::{Context, ContextKey, PatchWrite, Removals, Supersedes, Version, VersionSet, Write, WriteEnvironment};
+use super::{
+    Context, ContextKey, Operation, PatchWrite, Removals, Supersedes, Version, VersionSet, Write, WriteEnvironment,
+};
 use crate::ids::ClusterVersion;
 
 /// The grace period of puts and deletes.
@@ -76,7 +81,31 @@ impl Replica {
         write.environment.version = self.version;
         adjust(&mut write);
         let applied = self.versions.patch(self.next_dot(), write)?;
-        self.last_dot = applied.receipt;
+        self.last_dot = applied.last;
+        self.versions = applied.versions;
+        Ok(())
+    }
+
+    /// Restores words such as `=value`, `name=value`, `name#5`, `name=value@30` (with an expiry) and `until:30`.
+    fn restore(&mut self, now: u64, text: &str, read: Supersedes) -> Result<(), ServerError> {
+        let saved = |word: &str| {
+            let time = |time: &str| WallTime(time.parse().unwrap());
+            if let Some(until) = word.strip_prefix("until:") {
+                return SavedValue::key_ttl(time(until));
+            }
+            let (word, expires_at) = word.split_once('@').map_or((word, None), |(word, at)| (word, Some(time(at))));
+            let (name, value) = word.split_once(['=', '#']).unwrap();
+            let field = (!name.is_empty()).then(|| Field { name: name.into(), is_counter: word.contains('#') });
+            SavedValue { field, value: Value::new(value.to_owned()).unwrap(), expires_at }
+        };
+        let copy = KeyCopy { context: Bytes::new(), values: text.split(' ').map(saved).collect() };
+        let patch = Patch { copy: Some(Box::new(copy)), ..Patch::new(Key::new("k").unwrap(), Vec::new()) };
+        let operation = Some(Operation::new(OperationId::new("restore").unwrap(), patch.digest()));
+        let write = Write { written_at: WallTime(now), operation, ..Write::for_test(None, read) };
+        let mut write = PatchWrite::for_test(&patch, write);
+        write.environment.version = self.version;
+        let applied = self.versions.patch(self.next_dot(), write)?;
+        self.last_dot = applied.last;
         self.versions = applied.versions;
         Ok(())
     }
@@ -135,6 +164,40 @@ fn fields_and_counters_expire_together_unless_renewed() {
     assert_eq!((a.get(80).as_str(), a.deletion()), ("", Some((GcQueue::ExpiringFields, 80))));
     a.patch(75, "forever");
     assert_eq!((a.get(1_000).as_str(), a.deletion()), ("apples=2 n=1 pears=1 plums=3", None));
+}
+
+#[test]
+fn copy_replaces_what_was_read_and_keeps_concurrent_adds() {
+    for version in [ClusterVersion::FOURTH, ClusterVersion::LATEST] {
+        let [mut a, mut b] = replicas_at(version);
+        a.patch(10, "old=1 n+100 gone+1 until:50");
+        sync(&mut a, &mut b);
+        a.restore(20, "=y =x@70 n=text n#7 pears=1 pears=2 plums=3@60 until:90", a.context()).unwrap();
+        assert_eq!(a.get(20), "=x =y n=7 n=text pears=1 pears=2 plums=3");
+        b.patch(21, "n+1");
+        sync(&mut a, &mut b);
+        assert_eq!(a.get(59), "=x =y n=8 n=text pears=1 pears=2 plums=3");
+        assert_eq!([a.get(70), a.get(90)], ["=y n=8 n=text pears=1 pears=2", "=y"]);
+
+        a.restore(80, "n#-1", a.context()).unwrap();
+        assert_eq!(a.get(1_000), "n=-1", "the copy has no TTL");
+        let expired = a.restore(85, "=x n#1 until:85", a.context());
+        assert!(matches!(expired, Err(ServerError::AlreadyExpired { .. })), "{expired:?}");
+    }
+}
+
+#[test]
+fn copy_that_two_coordinators_restore_shows_its_siblings_and_counts_once() {
+    let [mut a, mut b] = replicas();
+    a.patch(10, "n+100");
+    let read = a.context();
+    for replica in [&mut a, &mut b] {
+        replica.restore(20, "=z =x =y n#7", read.clone()).unwrap();
+    }
+    sync(&mut a, &mut b);
+    assert_eq!(a.get(30), "=x =y =z n=7");
+    let values = a.versions.siblings(WallTime(30)).into_iter().take(3).map(|sibling| sibling.value);
+    assert!(values.eq(["z", "x", "y"].map(|value| Value::new(value).unwrap())));
 }
 
 #[test]

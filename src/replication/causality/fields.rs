@@ -27,7 +27,7 @@ use crate::ids::ClusterVersion;
 pub struct PatchWrite<'a> {
     /// A valid patch.
     pub patch: &'a Patch,
-    /// A blind write without a value. The receipt gets its operation, and the key its expiry.
+    /// A write without a value, blind unless it restores a copy. The receipt gets its operation, and the key its expiry.
     pub write: Write,
     /// The timestamps of the versions that are later than the patch, which a set or remove keeps.
     pub later: Range<WallTime>,
@@ -40,10 +40,12 @@ pub struct PatchWrite<'a> {
 pub struct AppliedPatch {
     /// All versions of the key. There is no delta, because a replica that has missed a patch needs the whole set.
     pub versions: VersionSet,
-    /// The dot of the receipt, which is the last that the patch has used.
+    /// The dot of the receipt.
     pub receipt: Dot,
-    /// [`Write::replicas_read`], or 0 if the patch has kept later versions.
-    pub replicas_read: u8,
+    /// The last dot that the patch has used.
+    pub last: Dot,
+    /// [`Write::replicas_read`], or 0 if the patch has kept later versions. `None` for a copy, which is not blind.
+    pub replicas_read: Option<u8>,
 }
 
 /// One change of a patch, and the versions of its field that the patch has found.
@@ -102,6 +104,9 @@ impl VersionSet {
     /// # Panics
     /// If the history already covers the dots.
     pub fn patch(&self, first: Dot, patch: PatchWrite) -> Result<AppliedPatch, ServerError> {
+        if let Some(copy) = &patch.patch.copy {
+            return self.restore(first, &copy.values, patch);
+        }
         let ttl_end = patch.ttl_end();
         let PatchWrite { patch, mut write, later, environment } = patch;
         let WriteEnvironment { expired_by, gc_before, version: cluster_version, .. } = environment;
@@ -217,7 +222,7 @@ impl VersionSet {
         if may_grow {
             self.check_field_limits(&after, patch.is_restore)?;
         }
-        Ok(AppliedPatch { receipt: dot, replicas_read, versions: after })
+        Ok(AppliedPatch { receipt: dot, last: dot, replicas_read: Some(replicas_read), versions: after })
     }
 
     /// Resets the counters from before cluster version 5 as of `expired_at`, by markers with the timestamp
@@ -261,7 +266,7 @@ impl VersionSet {
     }
 
     /// Merges can push a key over the limits on fields. It then still accepts the patches that do not make it larger.
-    fn check_field_limits(&self, after: &VersionSet, is_restore: bool) -> Result<(), VersionLimit> {
+    pub(super) fn check_field_limits(&self, after: &VersionSet, is_restore: bool) -> Result<(), VersionLimit> {
         let bytes = after.bytes();
         let max = if is_restore { MAX_RESTORED_BYTES } else { MAX_VERSION_SET_BYTES };
         if bytes > max {

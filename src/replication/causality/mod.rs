@@ -31,6 +31,7 @@ mod key_ttl;
 mod removals;
 mod resets;
 mod fields;
+mod restore;
 mod siblings;
 mod register;
 mod context;

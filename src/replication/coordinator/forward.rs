@@ -115,7 +115,8 @@ impl Forward {
         if self.last_tried.is_some() && !cx.reply_to.has_time_to_fail_over(cx.now()) {
             self.candidates.clear();
         }
-        if self.is_lookup() && cx.state.view.version < ClusterVersion::FIFTH {
+        let is_copy = matches!(self.request, Request::Patch(Patch { copy: Some(_), .. }));
+        if (self.is_lookup() || is_copy) && cx.state.view.version < ClusterVersion::FIFTH {
             self.candidates.retain(|node| *node == cx.state.view.me);
         }
         match self.candidates.pop_front() {

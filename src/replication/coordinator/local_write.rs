@@ -121,10 +121,10 @@ impl LocalWrite {
         {
             state.request_sweep(&spec.key, stored);
         }
-        let AppliedPatch { versions, receipt, replicas_read } = applied?;
-        state.actor.mark_dots_used(first, receipt);
+        let AppliedPatch { versions, receipt, last, replicas_read } = applied?;
+        state.actor.mark_dots_used(first, last);
         let expires_at = expires_at.or(versions.fields_expire_at(state.cluster_time()));
-        spec.replicas_read = Some(replicas_read);
+        spec.replicas_read = replicas_read;
         // The client has not seen the other fields, so a write with this context must not replace them.
         let context = if state.view.version >= ClusterVersion::FOURTH {
             Context::for_patch([receipt])

@@ -317,15 +317,8 @@ impl Coordinator {
             }
             Request::Patch(patch) => {
                 let (key, operation, options) = (patch.key.clone(), patch.operation.clone(), patch.options);
-                PendingWrite::new(
-                    cx,
-                    key,
-                    partition,
-                    Payload::Patch(Box::new(patch)),
-                    WriteMode::Blind,
-                    operation,
-                    options,
-                )
+                let mode = patch.copy.as_ref().map_or(WriteMode::Blind, |copy| copy.context.clone().into());
+                PendingWrite::new(cx, key, partition, Payload::Patch(Box::new(patch)), mode, operation, options)
             }
             Request::Edit(_) | Request::Group(_) => unreachable!("the request is invalid for an ordinary key"),
             Request::Siblings(_) | Request::Changes(_) => unreachable!("the request is never forwarded"),

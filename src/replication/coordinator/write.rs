@@ -170,7 +170,8 @@ impl PendingWrite {
     /// Returns whether the write may keep or replicate any of the stored values, which `head` omits.
     pub(super) fn needs_values(&self, state: &ShardState, head: &VersionSet) -> bool {
         let replaces_values = match &self.supersedes {
-            Supersedes::All => !self.is_patch() && self.context_without_later(state, head).is_none(),
+            _ if self.is_patch() => false,
+            Supersedes::All => self.context_without_later(state, head).is_none(),
             Supersedes::Nothing | Supersedes::NothingInRestore => false,
             Supersedes::Seen(context) => head.with_values().all(|(version, _)| context.history().covers(version.dot)),
         };

@@ -1,6 +1,7 @@
 //! Client requests and their responses. [`request`](crate::request) and [`response`](crate::response) encode them.
 
 mod changes;
+mod copy;
 mod edit;
 mod error;
 mod group;
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 pub use changes::{ChangedKeys, ListChanges};
+pub use copy::{KeyCopy, SavedValue};
 pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition, parse_integer};
 pub use error::{ContextError, Precondition, ServerError, VersionLimit, describe_failed_write};
 pub use group::{Group, Watch};

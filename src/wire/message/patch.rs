@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{RequestOptions, ServerError, VersionLimit, WriteMode, malformed, write_digest};
+use super::{KeyCopy, RequestOptions, SavedValue, ServerError, VersionLimit, WriteMode, malformed, write_digest};
 use crate::limits::{MAX_FIELD_NAME_BYTES, MAX_FIELDS, MAX_FIELDS_BYTES};
 use crate::types::{Key, OperationId, Value};
 
@@ -49,6 +49,8 @@ pub struct Patch {
     /// Up to [`MAX_FIELDS`] changes in any order, each with a different name. A patch that changes the key's time to
     /// live needs none.
     pub changes: Vec<(Arc<str>, FieldChange)>,
+    /// Restores the whole key instead. The patch then has no changes, and no time to live of its own.
+    pub copy: Option<Box<KeyCopy>>,
     /// What the patch does to the key's time to live.
     pub ttl: PatchTtl,
     /// Lifts the key's limits, as [`WriteMode::RestoredSibling`] does. It needs the `admin` permission.
@@ -82,6 +84,7 @@ impl Patch {
         Patch {
             key,
             changes,
+            copy: None,
             ttl: PatchTtl::Key,
             is_restore: false,
             is_lookup: false,
@@ -109,12 +112,16 @@ impl Patch {
 
     /// Returns the total size of the names, values and counts in bytes.
     pub fn bytes(&self) -> usize {
-        self.changes.iter().map(|(name, change)| name.len() + change.bytes()).sum()
+        let changes: usize = self.changes.iter().map(|(name, change)| name.len() + change.bytes()).sum();
+        changes + self.copy.as_deref().map_or(0, KeyCopy::bytes)
     }
 
     /// Hashes the changes and the expiry, as [`write_digest`] does for a put. The order of the changes does not matter,
     /// because a retry may serialize a map differently.
     pub fn digest(&self) -> u64 {
+        if let Some(copy) = &self.copy {
+            return copy.digest();
+        }
         let digests = self.changes.iter().map(|(name, change)| {
             let (tag, argument) = match change {
                 FieldChange::Set(value) => (0, write_digest(Some(value), &WriteMode::Blind, self.options.expiry)),
@@ -130,11 +137,18 @@ impl Patch {
     }
 
     pub(super) fn validate(&self) -> Result<(), ServerError> {
-        if self.changes.is_empty() && !self.needs_key_ttl() {
-            return Err(malformed("the patch is empty: set, remove or add to at least one field, or change the TTL"));
-        }
         if self.is_lookup && self.operation.is_none() {
             return Err(malformed("the lookup of a patch needs its operation id"));
+        }
+        match (&self.copy, self.changes.is_empty() && !self.needs_key_ttl()) {
+            (Some(copy), true) => return SavedValue::validate_all(&self.key, &copy.values).map_err(malformed),
+            (Some(_), false) => return Err(malformed("a patch with a copy cannot change fields or the TTL as well")),
+            (None, true) => {
+                return Err(malformed(
+                    "the patch is empty: set, remove or add to at least one field, or change the TTL",
+                ));
+            }
+            (None, false) => {}
         }
         if self.changes.len() > MAX_FIELDS {
             return Err(VersionLimit::Fields { fields: self.changes.len(), max: MAX_FIELDS }.into());

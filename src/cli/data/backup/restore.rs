@@ -1,5 +1,8 @@
 //! `sloop backup restore`.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 
 use argh::FromArgs;
@@ -11,6 +14,7 @@ use crate::command::{CliError, CommandOutput, confirm, print_stderr};
 use crate::config::parse_rate;
 use crate::data::dump_reader::DumpReader;
 use crate::data::load::Loader;
+use crate::data::load_key::Keep;
 use crate::data::manifest::Manifest;
 use crate::data::partitions::Partitions;
 use crate::data::retry::with_retries;
@@ -18,8 +22,7 @@ use crate::data::run::CommandResult;
 use crate::format;
 use crate::options::parse_path;
 
-/// Restore a backup into a running cluster. Each key in the backup is set to exactly its saved values, and other keys
-/// are left unchanged.
+/// Restore a backup into a running cluster. Each key in the backup is set to exactly its saved values, in one step.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "restore", help_triggers("-h", "--help"))]
 pub(super) struct Restore {
@@ -35,10 +38,13 @@ pub(super) struct Restore {
     /// skip keys that already have different values
     #[argh(switch)]
     keep: bool,
+    /// also delete the keys that the backup does not have, within its prefix and --prefix
+    #[argh(switch)]
+    prune: bool,
     /// overwrite existing keys without asking for confirmation
     #[argh(switch)]
     yes: bool,
-    /// fill only these partitions of the cluster, such as 3,7,10-12, after their data was lost; implies --keep
+    /// fill only these partitions of the cluster, such as 3,7,10-12, after their data was lost; skips keys that were written or deleted since
     #[argh(option)]
     partitions: Option<Partitions>,
     /// maximum size of keys and values per second, before compression, such as 20MiB (default: no limit)
@@ -50,6 +56,14 @@ impl Restore {
     pub(super) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let requested =
             format::parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
+        let keep = match (self.keep, &self.partitions) {
+            (_, Some(_)) => Keep::Writes,
+            (true, None) => Keep::Values,
+            (false, None) => Keep::Nothing,
+        };
+        if self.prune && keep != Keep::Nothing {
+            return Err(CliError::usage("--prune makes the cluster equal to the backup: omit --keep and --partitions"));
+        }
         let ring = self.ring(&client).await?;
         let mut dump = DumpReader::open(file::open(&self.path)?)?;
         let mut chain = vec![];
@@ -66,11 +80,13 @@ impl Restore {
         let prefix = dump.manifest.intersect_prefix(requested)?;
         let floor_passed = wait_for_floor(&client, &dump.manifest, &prefix).await;
         floor_passed.map_err(|error| error.with_hint("Nothing was restored"))?;
-        let keep = self.keep || self.partitions.is_some();
-        if !keep && !self.yes && client.list(prefix.clone()).next_page().await?.is_some() {
+        self.check_is_whole(chain.first().map_or(&dump.manifest, |(_, full)| &full.manifest))?;
+        if keep == Keep::Nothing && !self.yes && client.list(prefix.clone()).next_page().await?.is_some() {
             let warning = "The cluster has keys already. If the backup has the same keys, their values are replaced by \
                         those in the backup. To skip such keys, use --keep.";
-            confirm(warning, false)?;
+            let loss = "The cluster has keys already. All that are not in the backup will be deleted, and the others \
+                        replaced.";
+            confirm(if self.prune { loss } else { warning }, false)?;
         }
         let is_wanted = |key: &Key| {
             key.as_bytes().starts_with(&prefix)
@@ -79,11 +95,15 @@ impl Restore {
         let mut loader = Loader::new(client.clone(), keep, self.rate);
         // Only the last value of a key is written. With --keep, an earlier one would stay.
         let last = chain::last_occurrences(&chain, is_wanted)?;
+        let saved = RefCell::new(KeySet::default());
         let is_restored_from = |index: usize| {
-            let last = &last;
+            let (last, saved) = (&last, self.prune.then_some(&saved));
             let mut number = 0;
             move |key: &Key| {
                 number += 1;
+                if let Some(saved) = saved.filter(|_| is_wanted(key)) {
+                    saved.borrow_mut().insert(key);
+                }
                 is_wanted(key) && last.get(key).is_none_or(|last| *last == (index, number))
             }
         };
@@ -96,9 +116,22 @@ impl Restore {
         loader.load(&mut dump, is_restored_from(chain.len())).await.map_err(|error| error.with_hint(hint))?;
         // A stream reveals its final floor only now.
         wait_for_floor(&client, &dump.manifest, &prefix).await?;
+        if self.prune {
+            self.check_is_whole(&dump.manifest)?;
+            let saved = saved.take();
+            loader.prune(&prefix, |key| saved.contains(key)).await.map_err(|error| error.with_hint(hint))?;
+        }
         loader.stats.check()?;
         let output = CommandOutput::from(format!("{}\n", loader.stats));
         Ok(CommandResult { output, notes: vec![], error: dump.manifest.skipped_error() })
+    }
+
+    /// Fails if `--prune` would delete keys that the backup has merely missed.
+    fn check_is_whole(&self, manifest: &Manifest) -> Result<(), CliError> {
+        if self.prune && (manifest.quorum.is_some() || !manifest.skipped.is_empty()) {
+            return Err(CliError::failure("this backup may lack keys, so nothing was pruned: omit --prune"));
+        }
+        Ok(())
     }
 
     /// Returns the cluster's ring. Fails if it lacks one of the requested partitions.
@@ -108,6 +141,27 @@ impl Restore {
             return Err(CliError::usage(format!("--partitions: the cluster has {count} partitions, numbered from 0")));
         }
         Ring::try_new(count).ok_or_else(|| CliError::failure(format!("the node reports {count} partitions")))
+    }
+}
+
+/// A set of keys in 16 bytes each. Its hashes are seeded at random, so no two keys collide in practice.
+#[derive(Default)]
+struct KeySet {
+    hasher: RandomState,
+    hashes: BTreeSet<[u64; 2]>,
+}
+
+impl KeySet {
+    fn insert(&mut self, key: &Key) {
+        self.hashes.insert(self.hash(key));
+    }
+
+    fn contains(&self, key: &Key) -> bool {
+        self.hashes.contains(&self.hash(key))
+    }
+
+    fn hash(&self, key: &Key) -> [u64; 2] {
+        [0_u8, 1].map(|half| self.hasher.hash_one((half, key.as_bytes())))
     }
 }
 

@@ -15,6 +15,7 @@ use super::*;
 use crate::data::dump_format::SavedValue;
 use crate::data::dump_reader::DumpReader;
 use crate::data::load::Loader;
+use crate::data::load_key::Keep;
 use crate::data::partitions::Partitions;
 
 /// A backup before compression. Old backups must stay readable.
@@ -118,7 +119,8 @@ async fn restored_cluster_gives_identical_backup() {
 
     to.put("key 7", "new").await.unwrap();
     assert_eq!(restore(&to, &first, &["--keep"]).await.unwrap(), "500 keys: 0 written, 500 unchanged\n");
-    assert_eq!(restore(&to, &first, &["--yes"]).await.unwrap(), "500 keys: 1 written, 499 unchanged\n");
+    let output = restore(&to, &first, &["--yes"]).await.unwrap();
+    assert_eq!(output, "500 keys: 1 written, 499 unchanged; 1 had other values, which were replaced\n");
 }
 
 #[tokio::test]
@@ -167,13 +169,18 @@ async fn restore_of_partitions_fills_only_their_absent_keys() {
     let (_target, to) = start_node().await;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
-    from.put_many(["{a}1", "{a}2", "={a}3", "{b}1"].map(|key| (key, "saved"))).await;
+    from.put_many(["{a}1", "{a}2", "={a}3", "{a}4", "={a}5", "{b}1"].map(|key| (key, "saved"))).await;
     create(&from, &path).await.unwrap();
-    to.put("{a}1", "newer").await.unwrap();
+    for key in ["{a}1", "{a}4", "={a}5"] {
+        to.put(key, "newer").await.unwrap();
+    }
+    for key in ["{a}4", "={a}5"] {
+        to.delete(key).await.unwrap();
+    }
 
     let lost = Ring::new(to.info().await.unwrap().partitions).partition(&Key::new("{a}").unwrap()).0;
     let output = restore(&to, &path, &["--partitions", &format!("{lost},{lost}-{lost}")]).await.unwrap();
-    assert_eq!(output, "3 keys: 2 written, 1 unchanged\n");
+    assert_eq!(output, "5 keys: 2 written, 3 unchanged\n");
     assert!(to.get("{b}1").await.unwrap().is_absent());
     assert!(restore(&to, &path, &["--partitions", "0-40000"]).await.unwrap_err().message.contains("numbered from 0"));
     assert!(["", "3,", "7-3", "70000"].iter().all(|text| text.parse::<Partitions>().is_err()));
@@ -274,7 +281,7 @@ async fn restores_keys_that_merges_pushed_over_the_limits() {
             vec![SavedValue { field: None, value: Value::new(vec![b'v'; bytes]).unwrap(), expires_at: None }; count];
         let entry = dump_format::entry(&Key::new(key).unwrap(), &values);
         let dump = format!("{}\n{entry}\n{{\"keys\":1}}\n", dump_format::header(Manifest::default()));
-        let mut loader = Loader::new(client.clone(), false, None);
+        let mut loader = Loader::new(client.clone(), Keep::Nothing, None);
         loader.load(&mut DumpReader::open(dump.as_bytes()).unwrap(), |_| true).await.unwrap();
         assert_eq!(client.get(key).await.unwrap().siblings().len(), count);
         client.put(key, "one more").context(WriteMode::Sibling).await.unwrap_err();
@@ -331,8 +338,28 @@ async fn restored_chain_equals_the_source() {
     let (_target, to) = start_node().await;
     restore(&to, &paths[0], &[]).await.unwrap();
     let output = restore(&to, &paths[2], &["--yes", "--prefix", "d"]).await.unwrap();
-    assert_eq!(output, "1 keys: 1 written, 0 unchanged\n");
+    assert_eq!(output, "1 keys: 1 written, 0 unchanged; 1 were deleted\n");
     restore(&to, &paths[2], &["--yes"]).await.unwrap();
+    assert_eq!(all_entries(&to).await, all_entries(&from).await);
+}
+
+#[tokio::test]
+async fn prune_makes_a_cluster_equal_to_a_backup() {
+    let (_source, from) = start_node().await;
+    let (_target, to) = start_node().await;
+    let dir = tempfile::tempdir().unwrap();
+    let paths = ["full", "second", "third"].map(|name| dir.path().join(name));
+    create_chain(&from, &paths).await;
+    let [part, weak] = ["part", "weak"].map(|name| dir.path().join(name));
+    create_with(&from, &part, &["--prefix", "s"]).await.unwrap();
+    create_with(&from, &weak, &["--quorum", "1"]).await.unwrap();
+    to.put_many(["same", "stale", "other", "=other"].map(|key| (key, "0"))).await;
+
+    assert!(restore(&to, &weak, &["--yes", "--prune"]).await.unwrap_err().message.contains("may lack keys"));
+    assert_eq!(restore(&to, &part, &["--keep", "--prune"]).await.unwrap_err().code, 2);
+    let output = restore(&to, &part, &["--yes", "--prune"]).await.unwrap();
+    assert!(output.ends_with("; 1 were deleted\n") && to.get("stale").await.unwrap().is_absent(), "{output}");
+    restore(&to, &paths[2], &["--yes", "--prune"]).await.unwrap();
     assert_eq!(all_entries(&to).await, all_entries(&from).await);
 }
 

@@ -12,10 +12,10 @@ use sloop_wire::handshake::{
 };
 use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::message::{
-    Change, ClientRequest, ClientResponse, ContextError, Delete, Edit, Expiry, Field, FieldChange, Get, ListKeys,
-    NodeInfo, OperationNumber, Outcome, Page, Patch, PatchTtl, Precondition, Put, QuorumReport, ReadResult, Refusal,
-    Reply, Request, RequestOptions, RingMap, RingNode, SendTime, ServerError, SetCondition, Sibling, TouchCondition,
-    VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
+    Change, ClientRequest, ClientResponse, ContextError, Delete, Edit, Expiry, Field, FieldChange, Get, KeyCopy,
+    ListKeys, NodeInfo, OperationNumber, Outcome, Page, Patch, PatchTtl, Precondition, Put, QuorumReport, ReadResult,
+    Refusal, Reply, Request, RequestOptions, RingMap, RingNode, SavedValue, SendTime, ServerError, SetCondition,
+    Sibling, TouchCondition, VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
 };
 use sloop_wire::request::MAX_PAGE_LIMIT;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
@@ -234,11 +234,13 @@ fn patch() -> BoxedStrategy<Request> {
         (proptest::sample::select(&[PatchTtl::Key, PatchTtl::Clear, PatchTtl::PerField]), any::<bool>()),
         option::of(operation_id()),
         write_options(),
+        option::of(key_copy()),
     )
-        .prop_map(|(key, changes, (ttl, is_restore), operation, options)| {
+        .prop_map(|(key, changes, (ttl, is_restore), operation, options, copy)| {
             Request::Patch(Patch {
                 key,
                 changes,
+                copy,
                 ttl,
                 is_restore,
                 is_lookup: options.retry,
@@ -247,6 +249,15 @@ fn patch() -> BoxedStrategy<Request> {
                 options,
             })
         })
+        .boxed()
+}
+
+fn key_copy() -> BoxedStrategy<Box<KeyCopy>> {
+    let field = ("[a-zü]{0,9}", any::<bool>()).prop_map(|(name, is_counter)| Field { name: name.into(), is_counter });
+    let saved = (option::of(field), value(), option::of((1_u64..).prop_map(WallTime)))
+        .prop_map(|(field, value, expires_at)| SavedValue { field, value, expires_at });
+    (vec(any::<u8>(), 0..9), vec(saved, 0..4))
+        .prop_map(|(context, values)| Box::new(KeyCopy { context: context.into(), values }))
         .boxed()
 }
 

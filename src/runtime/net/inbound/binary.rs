@@ -96,7 +96,9 @@ impl Connection {
     #[inline]
     pub fn respond_to_client(&self, tag: RequestTag, response: &ClientResponse) -> usize {
         let substitute = match &self.protocol {
-            Protocol::Binary(Binary { features, .. }) if !features.contains(Features::CLIENT) => {
+            Protocol::Binary(Binary { features, .. })
+                if !features.contains(Features(Features::FIELDS.0 | Features::KEY_TTL.0)) =>
+            {
                 features.adapt(response)
             }
             _ => None,

@@ -163,7 +163,8 @@ impl Connection {
         let Accepted { socket, tls, leftover, peer, slot, caller, features } = accepted;
         let protocol = Protocol::new(caller, features, slot.id(), peer);
         let limits = protocol.limits();
-        let mut stream = Stream::new(now, socket, tls, &leftover, limits.frame_bytes, IDLE_BUFFER_BYTES)?;
+        let frame_bytes = limits.frame_bytes.max(features.max_request_bytes());
+        let mut stream = Stream::new(now, socket, tls, &leftover, frame_bytes, IDLE_BUFFER_BYTES)?;
         let mut tenant = slot.tenant();
         match protocol {
             Protocol::Binary(_) => {}

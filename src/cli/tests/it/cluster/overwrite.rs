@@ -59,3 +59,16 @@ fn key_with_too_many_bytes_of_siblings_is_named_and_can_be_replaced() {
     cluster.sloop(0, &["put", "--hex", "626967", "small", "--deadline", "60s"]).ok();
     assert_eq!(cluster.sloop(0, &["get", "big", "--deadline", "60s"]).ok(), "small");
 }
+
+#[test]
+#[ignore = "stress"]
+fn key_that_exceeds_an_ordinary_request_is_loaded_in_one_write() {
+    let cluster = TestCluster::new(4, &[]);
+    let siblings = ["c", "a", "b"].map(|letter| format!(r#"{{"value":"{}"}}"#, letter.repeat(8 << 20))).join(",");
+    let dump =
+        format!("{{\"sloop\":\"dump\",\"format\":1}}\n{{\"key\":\"big\",\"siblings\":[{siblings}]}}\n{{\"keys\":1}}\n");
+    let path = cluster.path("dump");
+    std::fs::write(&path, &dump).unwrap();
+    cluster.sloop(0, &["load", "--file", path.to_str().unwrap(), "--deadline", "60s"]).ok();
+    assert!(cluster.sloop(1, &["dump", "--deadline", "60s"]).ok() == dump);
+}

@@ -1,0 +1,94 @@
+//! Restores the copy of a key in one write.
+//!
+//! The write is a put of the first value with the writer's context, or a delete if the copy has only fields. That version
+//! is the receipt. The other values follow it with the same timestamp and higher dots, which keeps their order.
+
+use sloop_wire::limits::MAX_SIBLINGS;
+use sloop_wire::message::{Expiry, SavedValue, ServerError, VersionLimit, parse_integer};
+use sloop_wire::types::{Dot, OperationId};
+
+use super::counter::Counter;
+use super::version_set::is_replaced;
+use super::{
+    AppliedPatch, DotRange, KeyTtl, Marker, Operation, PatchWrite, Replaced, Sum, Version, VersionExtras, VersionSet,
+    Write,
+};
+use crate::ids::ClusterVersion;
+
+impl VersionSet {
+    /// Replaces what the writer of `patch` has read with `values`, which must be valid.
+    ///
+    /// # Errors
+    /// [`ServerError::AlreadyExpired`] if any of the values has, and [`VersionLimit`].
+    pub(super) fn restore(
+        &self,
+        first: Dot,
+        values: &[SavedValue],
+        patch: PatchWrite,
+    ) -> Result<AppliedPatch, ServerError> {
+        let PatchWrite { patch, write, environment, .. } = patch;
+        let written_at = write.written_at;
+        for expires_at in values.iter().filter_map(|saved| saved.expires_at) {
+            Expiry::At(expires_at).resolve(written_at.max(environment.expired_by))?;
+        }
+        let siblings = values.iter().filter(|saved| saved.field.is_none()).count();
+        if siblings > MAX_SIBLINGS && !patch.is_restore {
+            return Err(VersionLimit::Siblings { siblings, max: MAX_SIBLINGS }.into());
+        }
+
+        let mut values = values.iter().peekable();
+        let own = values.next_if(|saved| saved.field.is_none());
+        let (value, expires_at) = (own.map(|saved| saved.value.clone()), own.and_then(|saved| saved.expires_at));
+        let (operation, is_retry) = (write.operation.as_ref().map(Operation::hash), write.is_retry);
+        let Replaced { created, dot: receipt, last, .. } =
+            self.replace(first, Write { value, expires_at, ..write }, &environment)?;
+        let mut after = created.versions;
+        let logical_time = after.logical_time();
+
+        let mut old_counters = Vec::from_iter(after.versions.iter().filter(|it| it.entries().is_some()).cloned());
+        old_counters.sort_by(|left, right| left.field().cmp(&right.field()));
+        let mut dot = last;
+        for (i, saved) in (0_u64..).zip(values) {
+            let mut value = Some(saved.value.clone());
+            let mut extras =
+                VersionExtras { field: saved.field.clone(), expires_at: saved.expires_at, ..VersionExtras::default() };
+            match &saved.field {
+                // Each sibling is an operation of its own, so that a get hides its duplicate from a repeated restore.
+                None => {
+                    extras.operation = operation.map(|hash| {
+                        let id = OperationId::new([hash.0, i].map(u64::to_le_bytes).concat());
+                        Operation::new(id.expect("16 bytes are a valid operation id"), 0)
+                    });
+                    extras.is_retry = is_retry && operation.is_some();
+                }
+                Some(field) if field.is_counter => {
+                    let count = parse_integer(saved.value.as_bytes()).unwrap_or_default();
+                    if environment.version >= ClusterVersion::FIFTH {
+                        let base = Sum { start: Sum::BASE, started_at: written_at, total: count.into() };
+                        (value, extras.marker) = (Some(Default::default()), Some(Box::new(Marker::Sum(base))));
+                    } else {
+                        let rest = &old_counters[old_counters.partition_point(|old| old.field() < Some(field))..];
+                        let same = rest.iter().take_while(|old| old.field() == Some(field));
+                        let mut counter = Counter::of(same.filter_map(Version::entries));
+                        counter.set_count(written_at, count);
+                        value = Some(counter.encode()?);
+                    }
+                }
+                Some(_) if saved.is_key_ttl() => {
+                    let until = extras.expires_at.take().unwrap_or(KeyTtl::NEVER);
+                    let lifetime = KeyTtl { since: written_at, until };
+                    (value, extras.marker) = (None, Some(Box::new(Marker::KeyTtl(lifetime))));
+                }
+                Some(_) => {}
+            }
+            dot.counter += 1;
+            after.versions.push(Version { dot, value, written_at, logical_time, extras: extras.boxed() });
+        }
+        after.history.insert(DotRange { actor: dot.actor, after: first.counter - 1, through: dot.counter });
+        let VersionSet { history, versions, .. } = &mut after;
+        versions.retain(|version| !is_replaced(history, version));
+        versions.sort_by_key(|version| version.dot);
+        self.check_field_limits(&after, patch.is_restore)?;
+        Ok(AppliedPatch { versions: after, receipt, last: dot, replicas_read: None })
+    }
+}

@@ -13,11 +13,14 @@ use sloop_lab::{results, runner};
 use sloop_wire::handshake::Token;
 
 use super::command::{CliError, CommandOutput, block_on, print_stderr, print_stdout};
+use super::files::read_text;
 use super::format::table;
 use super::options::{ClientArgs, first_address, token};
 use super::signals::until_signal;
 
 const STOPPED: &str = "stopped early, so this experiment has no results";
+
+const MAX_EXPERIMENT_BYTES: u64 = 1_024 * 1_024;
 
 /// Run experiments on clusters of real processes. Each experiment checks its assertions and writes a report with plots.
 #[derive(FromArgs, Debug)]
@@ -205,7 +208,7 @@ impl Run {
         let path = Path::new(&self.name);
         if self.name.contains(['/', '.']) || path.is_file() {
             let failed = |error| CliError::usage(format!("{}: {error}", self.name));
-            let text = fs::read_to_string(path).map_err(failed)?;
+            let text = read_text(path, MAX_EXPERIMENT_BYTES).map_err(failed)?;
             let name = path.file_stem().map_or_else(|| "experiment".into(), |stem| stem.to_string_lossy());
             return Ok(vec![self.plan(&name, Experiment::parse(&self.name, &text).map_err(CliError::usage)?)]);
         }

@@ -10,6 +10,7 @@ mod command;
 mod arguments;
 mod help;
 mod man;
+mod files;
 mod secret;
 mod token;
 mod options;

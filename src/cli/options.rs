@@ -1,7 +1,7 @@
 //! Options that several commands share: the address of a node, the access token, timeouts.
 
 use std::fmt::Display;
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use sloop_tls::{ClientTls, ERROR_PREFIX};
 use sloop_wire::duration::parse_duration;
 
 use super::command::{CliError, block_on};
+pub(super) use super::files::parse_path;
 use super::secret::{parse_secret, read_secret};
 
 /// The default address of a node.
@@ -49,21 +50,6 @@ pub(super) fn connect_error(node: &str, why: impl Display) -> CliError {
 /// Returns the first address of a `host:port`. It must not be called from asynchronous code.
 pub(super) fn first_address(node: &str) -> Result<SocketAddr, CliError> {
     block_on(async { Ok(resolve(node, LOOKUP_TIMEOUT).await.map_err(|why| connect_error(node, why))?[0]) })
-}
-
-/// Parses a local path. A URL is rejected, because the file system would take `s3://bucket` for a directory `s3:`.
-pub(super) fn parse_path<P: From<String>>(text: &str) -> Result<P, String> {
-    if text.is_empty() {
-        return Err("an empty path".to_owned());
-    }
-    if text.split_once("://").is_some_and(|(scheme, _)| !scheme.contains('/')) {
-        return Err(
-            "this is a URL, but sloop only uses local files: give a path, and copy the data with another tool. \
-                    A backup can be piped, as in `sloop backup create - | aws s3 cp - URL`"
-                .to_owned(),
-        );
-    }
-    Ok(text.to_owned().into())
 }
 
 /// A command together with global options, which may appear anywhere among the command's own options.
@@ -170,12 +156,10 @@ impl ClientArgs {
     /// Returns the comma-separated addresses of the nodes.
     pub(super) fn addresses(&self) -> Result<String, CliError> {
         let given = self.addr.clone().or_else(|| env("SLOOP_ADDR")).unwrap_or_else(|| DEFAULT_ADDR.to_owned());
-        match given.split(',').map(str::trim).find(|address| !is_address(address)) {
-            None => Ok(given),
-            Some(invalid) => {
-                Err(CliError::usage(format!("--addr {invalid}: not of the form HOST:PORT, such as 127.0.0.1:7600")))
-            }
+        for address in given.split(',').map(str::trim) {
+            check_address(address, DEFAULT_ADDR).map_err(|why| CliError::usage(format!("--addr {address}: {why}")))?;
         }
+        Ok(given)
     }
 
     /// Returns the TLS configuration, or `None` for plaintext.
@@ -194,19 +178,17 @@ impl AdminArgs {
     /// print.
     pub(super) fn address(&self) -> Result<String, CliError> {
         let given = self.raw_address();
-        let bare = given.strip_prefix("https://").or_else(|| given.strip_prefix("http://")).unwrap_or(&given);
+        let url = given.trim();
+        let bare = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://")).unwrap_or(url);
         let bare = bare.trim_end_matches('/');
-        if is_address(bare) && !bare.contains('/') {
-            Ok(bare.to_owned())
-        } else {
-            Err(CliError::usage(format!("--http {given}: not of the form HOST:PORT, such as {DEFAULT_HTTP_ADDR}")))
-        }
+        check_address(bare, DEFAULT_HTTP_ADDR).map_err(|why| CliError::usage(format!("--http {given}: {why}")))?;
+        Ok(bare.to_owned())
     }
 
     /// Returns the TLS configuration, or `None` for plaintext.
     pub(super) fn client_tls(&self) -> Result<Option<ClientTls>, CliError> {
         match load_ca(self.tls_ca.clone())? {
-            None if self.raw_address().starts_with("https://") => {
+            None if self.raw_address().trim().starts_with("https://") => {
                 Err(CliError::usage(format!("--http {}: {TLS_HINT}", self.raw_address())))
             }
             trust => Ok(trust),
@@ -216,7 +198,11 @@ impl AdminArgs {
 
 /// Loads the CA from the file in the option or the environment.
 fn load_ca(option: Option<PathBuf>) -> Result<Option<ClientTls>, CliError> {
-    let Some(ca) = option.or_else(|| env("SLOOP_TLS_CA").map(PathBuf::from)) else { return Ok(None) };
+    let ca = match (option, env("SLOOP_TLS_CA")) {
+        (Some(path), _) => path,
+        (None, Some(text)) => parse_path(&text).map_err(|why| CliError::usage(format!("SLOOP_TLS_CA: {why}")))?,
+        (None, None) => return Ok(None),
+    };
     ClientTls::load(&ca).map(Some).map_err(|error| CliError::usage(format!("--tls-ca {error}")))
 }
 
@@ -274,9 +260,31 @@ pub(super) fn check_range(option: &str, value: u64, min: u64, max: u64) -> Resul
     Err(CliError::usage(format!("{option} {value}: choose {min} to {max}")))
 }
 
-/// Returns whether `text` has the form `HOST:PORT`.
-pub(super) fn is_address(text: &str) -> bool {
-    text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+/// Fails unless `text` has the form `HOST:PORT`, like `example`. The error names the likely mistake.
+pub(super) fn check_address(text: &str, example: &str) -> Result<(), String> {
+    if text.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok()) {
+        return Ok(());
+    }
+    let advice = if text.contains(',') {
+        ": give one address, not a list"
+    } else if text.contains(char::is_whitespace) {
+        ": it has a space, but a list is separated by commas"
+    } else if text.contains('/') {
+        ": leave out the scheme and path of a URL"
+    } else {
+        ""
+    };
+    Err(format!("not of the form HOST:PORT, such as {example}{advice}"))
+}
+
+/// Returns whether `text` is a host name or an IP address.
+fn is_host(text: &str) -> bool {
+    let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    match bare.split_once('%') {
+        Some((ip, interface)) => ip.parse::<Ipv6Addr>().is_ok() && is_name(interface),
+        None => bare.parse::<Ipv6Addr>().is_ok() || is_name(text),
+    }
 }
 
 #[cfg(test)]
@@ -328,6 +336,18 @@ mod tests {
     fn usage_keeps_a_required_option_next_to_its_value() {
         let help = crate::Sloop::from_args(&["sloop"], &["wait", "--help"]).unwrap_err().output;
         assert!(help.contains("[--tls-ca <tls-ca>] --for <for> [--timeout"), "{help}");
+    }
+
+    #[test]
+    fn invalid_address_names_the_mistake() {
+        for text in ["a:1", "node_a.sloop-1.:1", "10.0.0.1:1", "[::1]:1", "::1:1", "[fe80::1%2]:1"] {
+            assert_eq!(check_address(text, "b:2"), Ok(()), "{text}");
+        }
+        let advised = [("a:1,a:2", "not a list"), ("a:1 a:2", "by commas"), ("sloop://a:1", "URL"), ("a:1/", "URL")];
+        let others = ["a:1;a:2", "a:1:1", "ann@a:1", "\"a:1", "$HOST:1", "[a]:1"].map(|text| (text, "such as b:2"));
+        for (text, end) in advised.into_iter().chain(others) {
+            assert!(check_address(text, "b:2").unwrap_err().ends_with(end), "{text}");
+        }
     }
 
     #[test]

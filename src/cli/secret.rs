@@ -1,11 +1,11 @@
 //! Secrets, and the small files that contain them.
 
 use std::fmt;
-use std::fs::File;
-use std::io::{self, Read};
 use std::path::Path;
 
 use sloop_wire::handshake::MAX_TOKEN_BYTES;
+
+use super::files::read_text;
 
 /// Maximum size of a token file in bytes, with enough headroom to give a precise error for a long token.
 const MAX_TOKEN_FILE_BYTES: u64 = 4 * 1_024;
@@ -37,19 +37,6 @@ impl fmt::Debug for Token {
 pub(super) fn read_secret(path: &str) -> Result<Token, String> {
     let text = read_text(Path::new(path), MAX_TOKEN_FILE_BYTES).map_err(|error| format!("{path}: {error}"))?;
     parse_secret(&text).map_err(|reason| format!("{path}: {reason}"))
-}
-
-/// Reads a small text file. Returns an error if it has more than `max_bytes` bytes, or is not UTF-8.
-pub(super) fn read_text(path: &Path, max_bytes: u64) -> io::Result<String> {
-    let mut bytes = vec![];
-    File::open(path)?.take(max_bytes + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > max_bytes {
-        return Err(io::Error::other(format!("the file has more than {max_bytes} bytes")));
-    }
-    String::from_utf8(bytes).map_err(|error| match error.as_bytes() {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => io::Error::other("the file is UTF-16 text: save it as UTF-8"),
-        _ => io::Error::other("the file holds binary data, not UTF-8 text"),
-    })
 }
 
 /// Validates a secret. A leading byte order mark and trailing line breaks are stripped, because editors and `echo` add

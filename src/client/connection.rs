@@ -232,7 +232,9 @@ async fn connect_to_resolved(
     core: Option<CoreId>,
 ) -> Result<Connection> {
     let failed = |reason: String| Error::connection(&address, reason, false);
-    if address.contains('/') || address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
+    if address.contains(['/', ' ', ';'])
+        || address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err())
+    {
         let reason = "not of the form HOST:PORT, such as 127.0.0.1:7600";
         return Err(Error::connection(&format!("{address:?}"), reason, false));
     }

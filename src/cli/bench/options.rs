@@ -1,7 +1,6 @@
 //! The options of `sloop bench`.
 
-use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use argh::FromArgs;
@@ -15,7 +14,10 @@ use sloop_wire::limits::{MAX_TTL, MAX_VALUE_BYTES, MIN_TTL};
 use sloop_wire::quorum::parse_quorum;
 
 use crate::command::CliError;
+use crate::files::read_text;
 use crate::options::{ClientArgs, check_range, parse_bounded_duration, parse_choice, parse_duration_arg, token};
+
+const MAX_WORKLOAD_BYTES: u64 = 1_024 * 1_024;
 
 const DEFAULT_KEYS: u64 = 1_000_000;
 const DEFAULT_VALUE_BYTES: usize = 100;
@@ -238,7 +240,7 @@ impl Bench {
 }
 
 fn properties(path: &str) -> Result<Properties, CliError> {
-    let text = fs::read_to_string(path).map_err(|error| {
+    let text = read_text(Path::new(path), MAX_WORKLOAD_BYTES).map_err(|error| {
         let names = Workload::names().chain(["=get", "=cas", "=add"]).collect::<Vec<_>>().join(", ");
         CliError::usage(format!("--workload {path}: choose {names}, or a file with YCSB's properties: {error}"))
     })?;

@@ -17,7 +17,8 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 use sloop_runtime::net::auth::{ANONYMOUS, Grant, NODE, Permission, Permissions, TokenHash};
 
 use super::values::name;
-use crate::secret::{BYTE_ORDER_MARK, read_text};
+use crate::files::read_text;
+use crate::secret::BYTE_ORDER_MARK;
 
 /// The name given to the access token in the `token` or `token_file` setting.
 pub(crate) const DEFAULT_TOKEN_NAME: &str = "default";

@@ -8,7 +8,7 @@ use toml::de::{DeTable, DeValue};
 use super::effective::Origin;
 use super::settings::{SETTINGS, Setting};
 use crate::command::CliError;
-use crate::secret::read_text;
+use crate::files::read_text;
 
 /// Maximum size of a configuration file.
 const MAX_FILE_BYTES: u64 = 1_024 * 1_024;

@@ -260,7 +260,9 @@ pub(super) fn is_guessable(secret: &str) -> bool {
 }
 
 fn data_dir(layers: &Layers) -> Result<PathBuf, CliError> {
-    Ok(layers.parse("data_dir", parse_path)?.unwrap_or_else(|| "./sloop-data".into()))
+    // A node's data must open wherever it is.
+    let parse = |text: &str| if Path::new(text).join("node").is_file() { Ok(text.into()) } else { parse_path(text) };
+    Ok(layers.parse("data_dir", parse)?.unwrap_or_else(|| "./sloop-data".into()))
 }
 
 /// Returns the host names of this machine.

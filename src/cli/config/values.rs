@@ -9,7 +9,7 @@ use sloop_wire::duration::parse_duration;
 use sloop_wire::limits::{MAX_BOOTSTRAP_PARTITIONS, MAX_ZONE_BYTES, MIN_PARTITIONS};
 use tracing_subscriber::filter::Targets;
 
-use crate::options::is_address;
+use crate::options::check_address;
 
 /// Maximum length of a name in bytes. A node's name is sent in every handshake and shown with each of its versions.
 pub(super) const MAX_NAME_BYTES: usize = 64;
@@ -38,11 +38,8 @@ pub(super) fn listen_address(text: &str) -> Result<SocketAddr, String> {
 
 /// Validates an address without resolving it, because its DNS name may not exist yet.
 pub(super) fn host_and_port(text: &str) -> Result<String, String> {
-    if is_address(text) {
-        Ok(text.to_owned())
-    } else {
-        Err(format!("{text:?} is not an address such as 10.0.0.5:7600"))
-    }
+    check_address(text, "10.0.0.5:7600").map_err(|why| format!("{text:?} is not an address: it is {why}"))?;
+    Ok(text.to_owned())
 }
 
 pub(super) fn addresses(text: &str) -> Result<Vec<String>, String> {

@@ -39,7 +39,7 @@ async fn connection_error_names_the_address() {
 
 #[tokio::test]
 async fn malformed_address_is_explained() {
-    for address in ["", "localhost", "http://localhost:7600"] {
+    for address in ["", "localhost", "http://localhost:7600", "localhost:1 localhost:2"] {
         let error = Client::connect(address).await.unwrap_err();
         assert_eq!(error.to_string(), format!("\"{address}\": not of the form HOST:PORT, such as 127.0.0.1:7600"));
     }

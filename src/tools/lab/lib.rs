@@ -5,6 +5,7 @@
 
 #![expect(missing_docs, reason = "this crate is internal, and most of its fields are self-explanatory")]
 
+mod csv_file;
 pub mod experiment;
 pub mod runner;
 pub mod plot;

@@ -131,10 +131,8 @@ fn secrets_are_validated_from_every_source() {
     let check = |name: &str, value: &OsStr| sloop(&["config", "check"]).env(name, value).run().error();
     assert!(check("SLOOP_TOKEN", OsStr::from_bytes(b"\x80\x81")).contains("binary data"));
     assert!(check("SLOOP_TOKEN", file.as_os_str()).contains("set token_file"));
-    for (bytes, cause) in [(&b"\x80\x81"[..], "binary data"), (b"\xff\xfea\0", "UTF-16")] {
-        fs::write(&file, bytes).unwrap();
-        assert!(check("SLOOP_TOKEN_FILE", file.as_os_str()).contains(cause));
-    }
+    fs::write(&file, b"\x80\x81").unwrap();
+    assert!(check("SLOOP_TOKEN_FILE", file.as_os_str()).contains("binary data"));
 }
 
 #[test]

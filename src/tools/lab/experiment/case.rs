@@ -73,7 +73,7 @@ impl ClusterCase {
         *self == ClusterCase { quorum, ..other.clone() }
     }
 
-    /// Formats the swept settings, if there are any. The result has no commas, so that it fits into a CSV field.
+    /// Formats the swept settings, if there are any.
     fn swept_settings(&self) -> Option<String> {
         let swept = self.settings.iter().filter(|setting| setting.is_swept);
         let parts: Vec<String> = swept.map(|Setting { name, value, .. }| format!("{name} {value}")).collect();

@@ -1,12 +1,13 @@
 //! Writes the CSV tables of samples and cases, and compares two results.
 
-use std::fs::{self, File};
-use std::io::{self, BufWriter, Write};
+use std::fs::File;
+use std::io;
 use std::path::Path;
 
 use super::SUMMARY;
 use super::aggregate::Selection;
 use super::assertions::{format_number, swept_dimensions};
+use crate::csv_file::{CsvWriter, read_rows};
 use crate::experiment::{Dimension, Filter, Measure};
 use crate::runner::ExperimentResult;
 
@@ -25,6 +26,10 @@ const MEASURES: [Measure; 12] = [
     Measure::Stale,
     Measure::InTime,
 ];
+
+/// The columns of a sample, after those of its case.
+const SAMPLE_COLUMNS: [&str; 9] =
+    ["repeat", "seconds", "operation", "latency_ms", "result", "stale", "delay_ms", "weight", "staleness_ms"];
 
 /// The measures in a comparison.
 const COMPARED: [&str; 6] = ["throughput", "capacity", "p50", "p99", "failed", "stale"];
@@ -61,20 +66,26 @@ impl Table {
 
     /// Reads the summary that [`Table::write`] has written to a results directory.
     fn read_summary(directory: &Path) -> io::Result<Table> {
-        let text = fs::read_to_string(directory.join(SUMMARY)).map_err(|error| {
+        let file = File::open(directory.join(SUMMARY)).map_err(|error| {
             io::Error::new(error.kind(), format!("{} has no results: {error}", directory.display()))
         })?;
-        let mut rows = text.lines().map(|line| line.split(',').map(str::to_owned).collect::<Vec<String>>());
+        let mut rows = read_rows(file)
+            .map_err(|error| io::Error::other(format!("{}: {error}", directory.join(SUMMARY).display())))?
+            .into_iter();
         let header = rows.next().unwrap_or_default();
         let is_measure = |name: &String| MEASURES.iter().any(|measure| measure.name() == name);
         let key_columns = header.iter().position(is_measure).unwrap_or(header.len());
-        Ok(Table { rows: rows.filter(|row| row.len() == header.len()).collect(), header, key_columns })
+        Ok(Table { rows: rows.collect(), header, key_columns })
     }
 
-    /// Writes the table as CSV. No quoting is needed, because values contain no commas.
+    /// Writes the table as CSV.
     pub(super) fn write(&self, path: &Path) -> io::Result<()> {
-        let lines: String = self.rows.iter().map(|row| row.join(",") + "\n").collect();
-        fs::write(path, self.header.join(",") + "\n" + &lines)
+        let mut file = CsvWriter::new(File::create(path)?);
+        file.row(&self.header)?;
+        for row in &self.rows {
+            file.row(row)?;
+        }
+        file.flush()
     }
 
     /// Returns the value of a row in the named column.
@@ -93,26 +104,30 @@ impl Table {
 }
 
 pub(super) fn write_samples(result: &ExperimentResult, path: &Path) -> io::Result<()> {
-    let mut file = BufWriter::new(File::create(path)?);
+    let mut file = CsvWriter::new(File::create(path)?);
     let swept = swept_dimensions(result);
-    let names: String = swept.iter().map(|dimension| format!("{},", dimension.name())).collect();
-    writeln!(file, "{names}repeat,seconds,operation,latency_ms,result,stale,delay_ms,weight,staleness_ms")?;
+    file.row(swept.iter().map(|dimension| dimension.name()).chain(SAMPLE_COLUMNS))?;
     for run in &result.runs {
         for (i, group) in run.groups.iter().enumerate() {
             let case = &result.cases[run.case];
-            let values: String =
-                swept.iter().map(|dimension| format!("{},", case.value(*dimension, i).unwrap_or_default())).collect();
+            let values = Vec::from_iter(swept.iter().map(|dimension| case.value(*dimension, i).unwrap_or_default()));
             for sample in &group.samples {
-                let seconds = sample.start_us as f64 / 1e6;
-                let latency_ms = f64::from(sample.latency_us) / 1e3;
-                let delay_ms = sample.delay_ms.map(|delay| delay.to_string()).unwrap_or_default();
-                write!(file, "{values}{},{seconds:.6},{},{latency_ms:.3},", run.repeat + 1, sample.operation)?;
-                write!(file, "{},{},{delay_ms},{},", sample.result.name(), u8::from(sample.is_stale), sample.weight)?;
-                match sample.staleness_ms {
-                    None => writeln!(file)?,
-                    Some(u32::MAX) => writeln!(file, "inf")?,
-                    Some(bound) => writeln!(file, "{bound}")?,
-                }
+                let cells = [
+                    (run.repeat + 1).to_string(),
+                    format!("{:.6}", sample.start_us as f64 / 1e6),
+                    sample.operation.to_string(),
+                    format!("{:.3}", f64::from(sample.latency_us) / 1e3),
+                    sample.result.name().to_owned(),
+                    u8::from(sample.is_stale).to_string(),
+                    sample.delay_ms.map(|delay| delay.to_string()).unwrap_or_default(),
+                    sample.weight.to_string(),
+                    match sample.staleness_ms {
+                        None => String::new(),
+                        Some(u32::MAX) => "inf".to_owned(),
+                        Some(bound) => bound.to_string(),
+                    },
+                ];
+                file.row(values.iter().chain(&cells))?;
             }
         }
     }

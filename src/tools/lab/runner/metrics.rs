@@ -1,7 +1,7 @@
 //! Scrapes the node metrics that assertions and plots use, and samples the traffic between regions.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::case::CaseRun;
 use super::{MetricSample, TrafficSample};
+use crate::csv_file::CsvWriter;
 
 /// The name of the file with all metric samples. It is written during the run, so that it survives an interruption.
 pub const METRICS: &str = "metrics.csv";
@@ -48,7 +49,9 @@ impl CaseRun<'_, '_> {
                         _ => metrics.get(metric),
                     };
                     let Some(value) = value else { continue };
-                    file.write_all(format!("{},{seconds:.3},{node},{metric},{value}\n", self.index + 1).as_bytes())?;
+                    let run = (self.index + 1).to_string();
+                    file.row([run.as_str(), &format!("{seconds:.3}"), &node, metric, &value.to_string()])?;
+                    file.flush()?;
                     samples.push(MetricSample { seconds, node: node.clone(), metric: metric.to_owned(), value });
                 }
             }
@@ -78,10 +81,12 @@ impl CaseRun<'_, '_> {
 }
 
 /// Opens [`METRICS`] for appending, and writes its header if the file is new.
-fn open_csv(path: &Path) -> io::Result<File> {
-    let mut file = OpenOptions::new().create(true).append(true).open(path)?;
-    if file.metadata()?.len() == 0 {
-        file.write_all(b"run,seconds,node,metric,value\n")?;
+fn open_csv(path: &Path) -> io::Result<CsvWriter<File>> {
+    let file = OpenOptions::new().create(true).append(true).open(path)?;
+    let is_new = file.metadata()?.len() == 0;
+    let mut file = CsvWriter::new(file);
+    if is_new {
+        file.row(["run", "seconds", "node", "metric", "value"])?;
     }
     Ok(file)
 }

@@ -24,6 +24,8 @@ tests:
       - {series: 'sloop_bytes{job="sloop"}', values: "20x4500"}
       - {series: 'sloop_data_disk_size_bytes{job="sloop"}', values: "100x4500"}
       - {series: 'sloop_config_last_reload_successful{job="sloop"}', values: "1x4500"}
+      - series: 'sloop_last_backup_timestamp_seconds{job="sloop"}'
+        values: "0x1439 86400x60 0x1378 172800x1439 259200x180"
       - {series: 'sloop_replication_lag_seconds{job="sloop", region="eu"}', values: "+Inf 5x4499"}
       - {series: 'sloop_hints{job="sloop"}', values: "50x10 0x4489"}
       - {series: 'sloop_layout_change_step{job="sloop"}', values: "2x30 0x4469"}
@@ -46,6 +48,7 @@ tests:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 45m, exp_samples: []}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 2h, exp_samples: []}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 25h, exp_samples: []}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 47h, exp_samples: []}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 74h, exp_samples: []}
 
   - interval: 1m
@@ -255,3 +258,20 @@ tests:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 3h
         exp_samples: [{labels: '{alertname="SloopSpaceAmplification", job="sloop"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'sloop_last_backup_timestamp_seconds{job="stopped"}', values: "0x119 7200x1900"}
+      - {series: 'sloop_last_backup_timestamp_seconds{job="restarted"}', values: "0x119 7200x10 0x1890"}
+      - {series: 'sloop_last_backup_timestamp_seconds{job="never"}', values: "0x2020"}
+      - {series: 'sloop_last_backup_timestamp_seconds{job="new"}', values: "_x1000 0x1020"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 31h
+        exp_samples: [{labels: '{alertname="SloopBackupMissing", job="never"}', value: 1}]
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 33h
+        exp_samples:
+          - {labels: '{alertname="SloopBackupMissing", job="stopped"}', value: 1}
+          - {labels: '{alertname="SloopBackupMissing", job="restarted"}', value: 1}
+          - {labels: '{alertname="SloopBackupMissing", job="never"}', value: 1}

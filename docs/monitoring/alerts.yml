@@ -109,6 +109,14 @@ groups:
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.instance }} failed to reload and is using its previous configuration."}
 
+      # A node forgets the last backup when it restarts, but Prometheus does not. A new cluster has 30 hours for its first.
+      - alert: SloopBackupMissing
+        expr: >
+          time() - max by (job) (max_over_time(sloop_last_backup_timestamp_seconds[30h])) > 30 * 3600
+          and on (job) count by (job) (last_over_time(sloop_last_backup_timestamp_seconds[1d] offset 30h))
+        labels: {severity: ticket}
+        annotations: {summary: "No backup has succeeded for 30 hours."}
+
       - alert: SloopRegionLags
         expr: max by (job, region) (sloop_replication_lag_seconds) > 60
         for: 5m

@@ -163,7 +163,17 @@ impl Client {
     #[doc(hidden)]
     pub async fn announce_delete(&self, prefix: &[u8]) -> Result<()> {
         let prefix_bytes = u16::try_from(prefix.len()).unwrap_or(u16::MAX);
-        match self.execute(ClientRequest::AnnounceDelete { prefix_bytes }).await {
+        self.announce(ClientRequest::AnnounceDelete { prefix_bytes }).await
+    }
+
+    /// Has a node record in its metrics that this client has backed up all keys.
+    #[doc(hidden)]
+    pub async fn announce_backup(&self) -> Result<()> {
+        self.announce(ClientRequest::AnnounceBackup).await
+    }
+
+    async fn announce(&self, request: ClientRequest) -> Result<()> {
+        match self.execute(request).await {
             // Nodes before 0.5.0 reject the request as unknown.
             Ok(_) | Err(Error::Server(ServerError::Malformed { .. })) => Ok(()),
             Err(error) => Err(error),

@@ -178,6 +178,7 @@ pub(super) fn requests_mut(request: &mut ClientRequest) -> &mut [Request] {
         ClientRequest::Ping
         | ClientRequest::Info
         | ClientRequest::AnnounceDelete { .. }
+        | ClientRequest::AnnounceBackup
         | ClientRequest::Ring { .. } => &mut [],
     }
 }

@@ -580,6 +580,7 @@ fn kind(request: &ClientRequest) -> &'static str {
         ClientRequest::Ping => "ping",
         ClientRequest::Info => "info",
         ClientRequest::AnnounceDelete { .. } => "announce_delete",
+        ClientRequest::AnnounceBackup => "announce_backup",
         ClientRequest::Ring { .. } => "ring",
     }
 }

@@ -204,6 +204,7 @@ impl RoutingTable {
             | ClientRequest::Ping
             | ClientRequest::Info
             | ClientRequest::AnnounceDelete { .. }
+            | ClientRequest::AnnounceBackup
             | ClientRequest::Ring { .. } => return None,
             ClientRequest::Single(request) => request,
             ClientRequest::Batch(requests) => requests.first()?,

@@ -155,7 +155,9 @@ impl Backend {
                 ),
                 Err(invalid) => ClientResponse::Single(Err(invalid)),
             },
-            ClientRequest::Ping | ClientRequest::AnnounceDelete { .. } => ClientResponse::Pong,
+            ClientRequest::Ping | ClientRequest::AnnounceDelete { .. } | ClientRequest::AnnounceBackup => {
+                ClientResponse::Pong
+            }
             ClientRequest::Info => ClientResponse::Info(self.info()),
             ClientRequest::Ring { known, wants_regions } => {
                 ClientResponse::Ring(self.ring_map(target.node, known, wants_regions))

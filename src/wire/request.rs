@@ -11,6 +11,7 @@
 //! 0x07  ping
 //! 0x08  info
 //! 0x10  announce delete  prefix length u16
+//! 0x11  announce backup
 //! 0x09  ring      number u64, hash u64 (the layout that the client has, zeros for none)
 //! 0x0a  regions   the same, but the response includes the regions
 //! 0x0b  edit      key, options, flags u8 (1 return the previous value), operation, change
@@ -80,6 +81,7 @@ const GROUP: u8 = 0x0d;
 const PATCH: u8 = 0x0e;
 const CHANGES: u8 = 0x0f;
 const ANNOUNCE_DELETE: u8 = 0x10;
+const ANNOUNCE_BACKUP: u8 = 0x11;
 
 const STRICT: u8 = 1;
 const RETRY: u8 = 2;
@@ -151,7 +153,7 @@ pub fn encode_request(
         + match message {
             ClientRequest::Single(request) => request_bytes(request) - 1,
             ClientRequest::Batch(requests) => 4 + requests.iter().map(request_bytes).sum::<usize>(),
-            ClientRequest::Ping | ClientRequest::Info => 0,
+            ClientRequest::Ping | ClientRequest::Info | ClientRequest::AnnounceBackup => 0,
             ClientRequest::AnnounceDelete { .. } => 2,
             ClientRequest::Ring { .. } => 16,
         };
@@ -168,6 +170,7 @@ pub fn encode_request(
         }
         ClientRequest::Ping => out.put_u8(PING),
         ClientRequest::Info => out.put_u8(INFO),
+        ClientRequest::AnnounceBackup => out.put_u8(ANNOUNCE_BACKUP),
         ClientRequest::AnnounceDelete { prefix_bytes } => {
             out.put_u8(ANNOUNCE_DELETE);
             out.put_u16_le(*prefix_bytes);
@@ -320,6 +323,7 @@ pub fn decode_request(mut frame: Frame<'_>) -> Result<ClientRequest> {
         BATCH => ClientRequest::Batch(body.list("batch", MAX_BATCH_KEYS, MIN_REQUEST_BYTES, get_batched)?),
         PING => ClientRequest::Ping,
         INFO => ClientRequest::Info,
+        ANNOUNCE_BACKUP => ClientRequest::AnnounceBackup,
         ANNOUNCE_DELETE => ClientRequest::AnnounceDelete { prefix_bytes: body.u16("prefix length")? },
         kind @ (RING | RING_WITH_REGIONS) => {
             ClientRequest::Ring { known: get_layout_id(body)?, wants_regions: kind == RING_WITH_REGIONS }

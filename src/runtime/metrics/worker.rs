@@ -94,6 +94,7 @@ pub struct WorkerMetrics {
     pub requests_in_flight: Gauge,
     pub stalls: Counter,
     pub saturated: Gauge,
+    pub last_backup: Gauge,
     pub connections: Gauge,
     pub connections_opened: Counter,
     pub connections_dropped: Counter,
@@ -220,6 +221,10 @@ impl WorkerMetrics {
             requests_in_flight: gauge("sloop_requests_in_flight", "Requests in flight."),
             saturated: gauge("sloop_core_saturated", "1 while the core is overloaded, otherwise 0."),
             stalls: counter("sloop_core_stalls_total", "Event loop stalls of 200 ms or longer."),
+            last_backup: gauge(
+                "sloop_last_backup_timestamp_seconds",
+                "When the last backup of all keys through this node succeeded, or 0 if none has since the start.",
+            ),
             connections: gauge("sloop_connections", "Open binary protocol and Redis connections."),
             connections_opened: counter("sloop_connections_opened_total", "Inbound connections accepted."),
             connections_dropped: counter(

@@ -25,6 +25,7 @@ use super::mailbox::WorkerMessage;
 use super::{Phase, Worker};
 use crate::metrics::worker::{DeadlineClass, OperationKind};
 use crate::net::audit::log_bulk_delete;
+use crate::net::auth::Permission;
 use crate::net::batch;
 use crate::net::batch::Batch;
 use crate::net::inbound::{Connection, ReceivedRequest, RequestTag};
@@ -61,6 +62,10 @@ impl Worker {
                 log_bulk_delete(command, &scope, connection.access().as_deref(), connection.peer);
                 self.send(connection, tag, &ClientResponse::Pong);
             }
+            ReceivedRequest::Binary(tag, ClientRequest::AnnounceBackup) => match self.record_backup(connection) {
+                Ok(()) => self.send(connection, tag, &ClientResponse::Pong),
+                Err(error) => self.send(connection, tag, &ClientResponse::Single(Err(error))),
+            },
             ReceivedRequest::Binary(tag, ClientRequest::Info) => {
                 let uptime_ms = self.now.instant.0 / 1_000;
                 let time_ms = self.parts.driver.shard.view().clock.time_at(self.now).0;
@@ -75,6 +80,16 @@ impl Worker {
             ReceivedRequest::Peer(id, envelope) => self.on_peer_request(connection, id, envelope),
             ReceivedRequest::Probe(id, probe) => self.on_probe(connection, id, probe),
         }
+    }
+
+    /// Records the time of a backup. A client that could not have taken one must not silence the alert.
+    fn record_backup(&self, connection: &Connection) -> Result<(), ServerError> {
+        let access = connection.access().ok_or(ServerError::Unauthorized)?;
+        access.require(Permission::Read)?;
+        access.require_all_keys()?;
+        let now = self.parts.driver.shard.view().clock.time_at(self.now);
+        self.parts.metrics.last_backup.set((now.0 / 1_000) as f64);
+        Ok(())
     }
 
     /// Routes a request of a Redis session, unless it is forbidden or has been abandoned.

@@ -48,6 +48,8 @@ pub enum ClientRequest {
         /// The length of the prefix, which may itself be a secret. 0 stands for all keys.
         prefix_bytes: u16,
     },
+    /// Have the node record that this client has just backed up all keys. Answered by [`ClientResponse::Pong`].
+    AnnounceBackup,
     /// Get the replicas of all partitions. Answered by [`ClientResponse::Ring`].
     Ring {
         /// The layout that the client has cached. The default, number 0, means none.
@@ -632,6 +634,7 @@ impl ClientRequest {
             ClientRequest::Ping
             | ClientRequest::Info
             | ClientRequest::AnnounceDelete { .. }
+            | ClientRequest::AnnounceBackup
             | ClientRequest::Ring { .. } => &[],
         }
     }

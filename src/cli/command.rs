@@ -78,6 +78,11 @@ impl CliError {
         move |error| CliError::failure(format!("{}: {error}", path.display()))
     }
 
+    /// Returns the message without its hints.
+    pub(super) fn first_line(&self) -> &str {
+        self.message.lines().next().unwrap_or_default()
+    }
+
     /// Appends a line that tells the user what to do next.
     pub(super) fn with_hint(self, hint: impl Display) -> CliError {
         CliError { message: format!("{}\n{hint}", self.message), ..self }

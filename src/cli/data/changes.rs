@@ -11,9 +11,10 @@ use sloop_client::{ChangePage, Client, Error, ServerError};
 use sloop_wire::message::ListChanges;
 use tokio::time::sleep;
 
-use super::manifest::Manifest;
-use super::retry::{RETRY_DELAY, Retries};
-use super::run::{CommandResult, Output, run};
+use super::cursor_file::SavedCursor;
+use super::manifest::{Manifest, Route};
+use super::retry::{RETRY_DELAY, Retries, cluster_id};
+use super::run::{CommandResult, Output, run, unmatched_prefix_note};
 use super::{cursor_file, dump_format};
 use crate::command::{CliError, CommandOutput, print_stderr};
 use crate::format::prefix;
@@ -69,16 +70,21 @@ impl Changes {
         mut out: Output<impl Write>,
         stop: impl Future<Output = ()>,
     ) -> Result<CommandResult, CliError> {
-        let mut start = self.cursor_file.as_deref().map(cursor_file::read).transpose()?.unwrap_or_default();
+        let SavedCursor { cursor: mut start, target } =
+            self.cursor_file.as_deref().map(cursor_file::read).transpose()?.unwrap_or_default();
         if start.is_empty() && self.from_now {
             start = ListChanges::NOW.to_owned();
         }
-        let mut feed = client.changes(prefix(&self.prefix, self.hex)?).after(start);
+        let prefix = prefix(&self.prefix, self.hex)?;
+        let lists_keys = start.is_empty();
+        let route = Route { source: cluster_id(&client).await?.to_string(), target };
+        let mut feed = client.changes(prefix.clone()).after(start);
         let mut stop = pin!(stop);
         let mut keys = 0;
         let mut cursor = String::new();
         let mut unresponsive = 0;
-        out.line(&dump_format::changes_header(Manifest::default()))?;
+        let mut has_caught_up = false;
+        out.line(&dump_format::changes_header(Manifest { route: Some(route), ..Manifest::default() }))?;
         while !out.is_pipe_closed {
             let page = tokio::select! {
                 page = Box::pin(next_page(&mut feed, self.follow)) => page.map_err(feed_error)?,
@@ -94,6 +100,13 @@ impl Changes {
             }
             out.flush()?;
             if page.is_caught_up {
+                if !has_caught_up
+                    && lists_keys
+                    && let Some(note) = unmatched_prefix_note(&prefix, keys)
+                {
+                    print_stderr(&format!("sloop: note: {note}"));
+                }
+                has_caught_up = true;
                 if page.unresponsive > unresponsive {
                     print_stderr(&format!(
                         "sloop: note: {} of the nodes did not respond, so changes that only they have will come later",
@@ -105,6 +118,9 @@ impl Changes {
                     break;
                 }
             }
+        }
+        if !has_caught_up && !out.is_pipe_closed && !is_stdout_closed() {
+            return Err(CliError::failure("stopped before it had caught up, so the output is incomplete"));
         }
         out.line(&dump_format::trailer(keys, Manifest::default()))?;
         out.flush()?;
@@ -144,7 +160,11 @@ pub(super) fn feed_error(error: Error) -> CliError {
 
 /// Waits until standard output has no reader. A write would notice that too, but only at the next change.
 async fn wait_for_closed_stdout() {
-    while poll(&mut [PollFd::new(&io::stdout(), PollFlags::empty())], Some(&Timespec::default())) != Ok(1) {
+    while !is_stdout_closed() {
         sleep(PIPE_CHECK_INTERVAL).await;
     }
+}
+
+fn is_stdout_closed() -> bool {
+    poll(&mut [PollFd::new(&io::stdout(), PollFlags::empty())], Some(&Timespec::default())) == Ok(1)
 }

@@ -1,30 +1,60 @@
 //! The file that holds a cursor of the change feed. `sloop load` writes it, and `sloop changes` reads it.
+//!
+//! The first line is the cursor. A second one, `target=CLUSTER[/PREFIX]` in hexadecimal, may name the copy that has the
+//! changes before it.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use crate::command::CliError;
+use crate::files::read_text;
+
+/// Maximum size of a file, with room for any cursor.
+const MAX_FILE_BYTES: u64 = 1_024 * 1_024;
+
+const TARGET_TAG: &str = "target=";
+
+/// The contents of a cursor file.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct SavedCursor {
+    pub(super) cursor: String,
+    pub(super) target: Option<String>,
+}
 
 /// Returns the saved cursor, which is empty if there is no file.
-pub(super) fn read(path: &Path) -> Result<String, CliError> {
-    match fs::read_to_string(path) {
-        Ok(text) => Ok(text.trim().to_owned()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        Err(error) => Err(CliError::for_path(path)(error)),
+pub(super) fn read(path: &Path) -> Result<SavedCursor, CliError> {
+    let text = match read_text(path, MAX_FILE_BYTES) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(SavedCursor::default()),
+        Err(error) => return Err(CliError::for_path(path)(error)),
+    };
+    let path = path.display();
+    match text.split_whitespace().collect::<Vec<_>>()[..] {
+        [] => Err(CliError::usage(format!(
+            "{path} is empty, so changes would be missed: put the last cursor back, or delete the file and start over \
+             with an empty copy"
+        ))),
+        [cursor] => Ok(SavedCursor { cursor: cursor.to_owned(), target: None }),
+        [cursor, target] if target.starts_with(TARGET_TAG) => {
+            Ok(SavedCursor { cursor: cursor.to_owned(), target: Some(target[TARGET_TAG.len()..].to_owned()) })
+        }
+        _ => Err(CliError::usage(format!("{path} is not a cursor file, which has one cursor and no other text"))),
     }
 }
 
 /// A cursor file that is locked for writing. Two writers could apply the values of a key in the wrong order.
 pub(super) struct CursorFile {
     path: PathBuf,
-    saved: String,
+    saved: SavedCursor,
+    /// The copy that is being written.
+    target: String,
     _lock: File,
 }
 
 impl CursorFile {
     /// Locks `PATH.lock`, because the file itself is replaced by every save.
-    pub(super) fn open(path: &Path) -> Result<CursorFile, CliError> {
+    pub(super) fn open(path: &Path, target: String) -> Result<CursorFile, CliError> {
         let lock_path = path.with_added_extension("lock");
         let lock = File::create(&lock_path).map_err(CliError::for_path(&lock_path))?;
         lock.try_lock().map_err(|error| match error {
@@ -33,14 +63,19 @@ impl CursorFile {
             }
             TryLockError::Error(error) => CliError::for_path(&lock_path)(error),
         })?;
-        Ok(CursorFile { path: path.to_owned(), saved: read(path)?, _lock: lock })
+        Ok(CursorFile { path: path.to_owned(), saved: read(path)?, target, _lock: lock })
+    }
+
+    pub(super) fn saved_target(&self) -> Option<&str> {
+        self.saved.target.as_deref()
     }
 
     /// Replaces the cursor atomically and durably, unless it is unchanged.
     pub(super) fn save(&mut self, cursor: String) -> Result<(), CliError> {
-        if cursor != self.saved {
-            self.replace(&cursor).map_err(CliError::for_path(&self.path))?;
-            self.saved = cursor;
+        let new = SavedCursor { cursor, target: Some(self.target.clone()) };
+        if new != self.saved {
+            self.replace(&new.cursor).map_err(CliError::for_path(&self.path))?;
+            self.saved = new;
         }
         Ok(())
     }
@@ -48,7 +83,7 @@ impl CursorFile {
     fn replace(&self, cursor: &str) -> io::Result<()> {
         let temp_path = self.path.with_added_extension("tmp");
         let mut temp = File::create(&temp_path)?;
-        writeln!(temp, "{cursor}")?;
+        writeln!(temp, "{cursor}\n{TARGET_TAG}{}", self.target)?;
         temp.sync_all()?;
         fs::rename(temp_path, &self.path)?;
         File::open(Path::new(".").join(&self.path).with_file_name("."))?.sync_all()

@@ -12,7 +12,7 @@ use sloop_wire::quorum::{format_quorum, parse_quorum};
 use super::dump_format;
 use super::entries::{Entries, ReadOptions, read_error};
 use super::manifest::Manifest;
-use super::run::{CommandResult, Output, run};
+use super::run::{CommandResult, Output, run, unmatched_prefix_note};
 use crate::command::{CliError, CommandOutput};
 use crate::format::prefix;
 use crate::options::ClientArgs;
@@ -57,8 +57,8 @@ impl Dump {
 
     pub(super) async fn execute(&self, client: Client, mut out: Output<impl Write>) -> Result<CommandResult, CliError> {
         let options = ReadOptions { quorum: self.quorum, skip_unreadable: self.skip_unreadable };
-        let mut entries =
-            Entries::open(&client, client.list(prefix(&self.prefix, self.hex)?).strict(), options).await?;
+        let prefix = prefix(&self.prefix, self.hex)?;
+        let mut entries = Entries::open(&client, client.list(prefix.clone()).strict(), options).await?;
         let mut manifest = Manifest { quorum: self.quorum.map(format_quorum), ..Manifest::default() };
         out.line(&dump_format::header(manifest.clone()))?;
         let mut keys = 0;
@@ -76,6 +76,6 @@ impl Dump {
         out.line(&dump_format::trailer(keys, manifest))?;
         out.flush()?;
         let result = if self.json { CommandResult::json(&json!({ "keys": keys })) } else { CommandResult::default() };
-        Ok(CommandResult { error, ..result })
+        Ok(CommandResult { error, notes: Vec::from_iter(unmatched_prefix_note(&prefix, keys)), ..result })
     }
 }

@@ -14,7 +14,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use argh::FromArgs;
-use encoding_rs_io::DecodeReaderBytesBuilder;
 use serde_json::json;
 use sloop_client::{Client, Key, ServerError};
 use tokio::task::JoinSet;
@@ -25,10 +24,12 @@ use super::dump_format::{Line, SavedValue};
 use super::dump_reader::{BackgroundReader, DumpReader};
 use super::load_key::{Effect, Keep, load_key};
 use super::manifest::Manifest;
+use super::mirror::check_target;
 use super::retry::{Retries, with_retries};
 use super::run::{CommandResult, input, key_error, run};
 use super::throttle::Throttle;
 use crate::command::{CliError, CommandOutput};
+use crate::files::decode;
 use crate::format::parse_prefix_option;
 use crate::options::ClientArgs;
 
@@ -80,10 +81,11 @@ impl Load {
             return Err(CliError::usage("--keep would skip changes for good: omit it or --save-cursor"));
         }
         let prefix = parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to load all keys")?;
+        let dump = DumpReader::open(decode(input))?;
+        let cursor_file =
+            check_target(&client, &dump.manifest, &prefix, self.file.as_deref(), self.save_cursor.as_deref()).await?;
         let mut loader = Loader::new(client, if self.keep { Keep::Values } else { Keep::Nothing }, None);
-        let cursor_file = self.save_cursor.as_deref().map(CursorFile::open).transpose()?;
-        let text = DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input);
-        let lines = BackgroundReader::spawn(DumpReader::open(text)?)?;
+        let lines = BackgroundReader::spawn(dump)?;
         let result = loader.write_lines(lines, &prefix, cursor_file).await;
         let result = loader.finish(result).await;
         let loaded = loader.stats;

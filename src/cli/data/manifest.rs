@@ -27,6 +27,20 @@ pub(super) struct Manifest {
     /// The backup's place in a chain, if an incremental backup can follow it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) link: Option<Link>,
+    /// Only the header of `sloop changes` has a route, so that dumps of equal data are equal on every cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) route: Option<Route>,
+}
+
+/// Where changes come from, and which copy they continue.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Route {
+    /// The ID of the cluster.
+    pub(super) source: String,
+    /// The target in the cursor file, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) target: Option<String>,
 }
 
 /// A backup's place in a chain, which consists of a full backup and the incremental ones after it.

@@ -20,6 +20,7 @@ mod entries;
 mod sizes;
 mod dump;
 mod cursor_file;
+mod mirror;
 mod changes;
 mod load_key;
 mod load;

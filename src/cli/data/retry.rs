@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_client::{Error, Result};
+use sloop_client::{Client, ClusterId, Error, Result};
 use tokio::time::{Instant, sleep};
 
 /// How long a command waits for the cluster before it fails.
@@ -41,4 +41,8 @@ pub(super) async fn with_retries<T, F: IntoFuture<Output = Result<T>>>(operation
             done => return done,
         }
     }
+}
+
+pub(super) async fn cluster_id(client: &Client) -> Result<ClusterId> {
+    Ok(with_retries(|| client.info()).await?.cluster)
 }

@@ -113,6 +113,12 @@ pub(super) fn key_error(key: &Key, error: &Error) -> CliError {
     }
 }
 
+/// Returns the warning for a command that has found no key with its prefix, if it has one.
+pub(super) fn unmatched_prefix_note(prefix: &[u8], keys: u64) -> Option<String> {
+    (keys == 0 && !prefix.is_empty())
+        .then(|| format!("no key begins with \"{}\". A prefix has no wildcards", terminal::escape(prefix)))
+}
+
 /// Returns the JSON fields that only a linearizable key has.
 pub(super) fn revision_fields(revision: Option<u64>) -> Json {
     revision.map_or_else(|| json!({}), |revision| json!({ "revision": revision }))

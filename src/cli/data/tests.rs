@@ -684,7 +684,7 @@ async fn changes_and_load_keep_a_copy() {
         from.client.delete(key).await.unwrap();
     }
     let text = from.changes(&["--cursor-file", saved]).await.unwrap();
-    assert!(text.starts_with("{\"sloop\":\"dump\",\"format\":2}\n"), "{text}");
+    assert!(text.starts_with(r#"{"sloop":"dump","format":2,"manifest":{"route":{"source":""#), "{text}");
     assert!(text.contains("{\"key\":\"d\",\"siblings\":[]}\n"), "{text}");
     assert!(text.lines().nth_back(1).unwrap().starts_with("{\"cursor\":\""), "{text}");
     assert_eq!(copy().await, "3 keys: 3 written, 0 unchanged; 3 were deleted");
@@ -693,8 +693,49 @@ async fn changes_and_load_keep_a_copy() {
 
     assert!(from.changes(&["--from-now"]).await.unwrap().ends_with("{\"keys\":0}\n"));
     assert_eq!(from.changes(&["--cursor-file", saved, "--prefix", "a"]).await.unwrap_err().code, 2);
+    // The first request asks for the cluster's ID.
+    from.node.inject(Fault::None).await;
     from.node.inject(Fault::Reject(ServerError::CursorExpired)).await;
     assert_eq!(from.changes(&["--cursor-file", saved]).await.unwrap_err().code, 1);
+}
+
+#[tokio::test]
+async fn cursor_file_belongs_to_the_first_copy_that_uses_it() {
+    let (from, first, second) = (Shell::start().await, Shell::start().await, Shell::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let paths = ["saved", "other"].map(|name| dir.path().join(name));
+    let [saved, other] = paths.each_ref().map(|path| path.to_str().unwrap());
+    let expect_rejection = async |to: &Shell, words: &[&str], text: &str| {
+        let load = Load::from_args(&["load"], words).unwrap();
+        let error = load.execute(to.client.clone(), io::Cursor::new(text.to_owned())).await.unwrap_err();
+        assert!(error.code == 2 && error.message.contains("for another cluster or --prefix"), "{error:?}");
+        assert!(to.client.get("a").await.unwrap().is_absent());
+    };
+    let text = from.changes(&[]).await.unwrap();
+    let cursor = text.lines().rev().find_map(|line| line.strip_prefix("{\"cursor\":\"")?.strip_suffix("\"}")).unwrap();
+    fs::write(saved, format!("\u{feff}{cursor}\r\n\r\n")).unwrap();
+    first.load(&["--save-cursor", saved], &from.changes(&["--cursor-file", saved]).await.unwrap()).await.unwrap();
+
+    from.put(&["a", "1"]).await.unwrap();
+    let text = from.changes(&["--cursor-file", saved]).await.unwrap();
+    for words in [&["--save-cursor", saved][..], &["--save-cursor", other], &[]] {
+        expect_rejection(&second, words, &text).await;
+    }
+    expect_rejection(&second, &["--save-cursor", saved], &from.changes(&[]).await.unwrap()).await;
+    expect_rejection(&first, &["--save-cursor", saved, "--prefix", "a"], &text).await;
+    first.load(&["--save-cursor", saved], &text).await.unwrap();
+    assert_eq!(first.dump(&[]).await, from.dump(&[]).await);
+}
+
+#[tokio::test]
+async fn cursor_file_without_a_cursor_is_rejected() {
+    let shell = Shell::start().await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (text, cause) in [("", "is empty"), ("\u{feff} \n", "is empty"), ("one\ntwo\n", "not a cursor file")] {
+        fs::write(&file, text).unwrap();
+        let error = shell.changes(&["--cursor-file", file.path().to_str().unwrap(), "--from-now"]).await.unwrap_err();
+        assert!(error.code == 2 && error.message.contains(cause), "{error:?}");
+    }
 }
 
 #[tokio::test]
@@ -709,14 +750,15 @@ async fn load_saves_a_cursor_only_after_the_keys_before_it() {
         {"cursor":"second"}
         {"cursor":"th"#;
 
+    shell.node.inject(Fault::None).await;
     shell.node.inject(Fault::Reject(ServerError::Forbidden { reason: "no".into() })).await;
     shell.load(&words, truncated).await.unwrap_err();
-    assert_eq!(fs::read_to_string(&path).unwrap(), "first\n");
+    assert_eq!(cursor_file::read(&path).unwrap().cursor, "first");
     shell.load(&words, truncated).await.unwrap_err();
-    assert_eq!(fs::read_to_string(&path).unwrap(), "second\n");
+    assert_eq!(cursor_file::read(&path).unwrap().cursor, "second");
     assert_eq!(stdout(shell.get(&["a"]).await), "1");
 
-    let _running = cursor_file::CursorFile::open(&path).unwrap();
+    let _running = cursor_file::CursorFile::open(&path, String::new()).unwrap();
     assert!(shell.load(&words, truncated).await.unwrap_err().contains("another load"));
 }
 
@@ -733,7 +775,7 @@ async fn load_writes_keys_and_saves_the_cursor_while_its_input_is_idle() {
         {"cursor":"second"}"#;
     writeln!(writer, "{lines}").unwrap();
     let finish = async move {
-        while cursor_file::read(&path).unwrap() != "second" {
+        while cursor_file::read(&path).unwrap().cursor != "second" {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         writeln!(writer, "{{\"keys\":1}}").unwrap();

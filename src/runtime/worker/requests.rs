@@ -84,7 +84,7 @@ impl Worker {
 
     /// Records the time of a backup. A client that could not have taken one must not silence the alert.
     fn record_backup(&self, connection: &Connection) -> Result<(), ServerError> {
-        let access = connection.access().ok_or(ServerError::Unauthorized)?;
+        let access = connection.access().clone().ok_or(ServerError::Unauthorized)?;
         access.require(Permission::Read)?;
         access.require_all_keys()?;
         let now = self.parts.driver.shard.view().clock.time_at(self.now);

@@ -4,12 +4,14 @@
 //! verified in advance, still never writes a corrupt value.
 //!
 //! The gzip header of the first block may have a comment, for what older releases should ignore. The comment starts
-//! with its own CRC-32, because that of the block does not cover it.
+//! with its own CRC-32, because that of the block does not cover it. The header's extra field names the cluster. If
+//! that is corrupt, the backup seems to be another cluster's, which does no harm.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read, Write};
 
 use flate2::bufread::GzDecoder;
 use flate2::{Compression, Crc, GzBuilder};
+use sloop_client::ClusterId;
 
 use crate::data::dump_reader::MAX_LINE_BYTES;
 
@@ -18,16 +20,21 @@ const BLOCK_BYTES: usize = 256 * 1024;
 
 const MAX_BLOCK_BYTES: u64 = BLOCK_BYTES as u64 + MAX_LINE_BYTES;
 
+/// The ID and the length of the subfield that holds the cluster's ID.
+const CLUSTER_SUBFIELD: [u8; 4] = [b'S', b'C', 16, 0];
+
 pub(super) struct BlockWriter<W> {
     out: W,
     block: Vec<u8>,
     /// The comment for the next block, which must not contain a zero byte.
     pub(super) comment: Option<String>,
+    /// The cluster that the next block names.
+    pub(super) cluster: Option<ClusterId>,
 }
 
 impl<W: Write> BlockWriter<W> {
     pub(super) fn new(out: W) -> BlockWriter<W> {
-        BlockWriter { out, block: vec![], comment: None }
+        BlockWriter { out, block: vec![], comment: None, cluster: None }
     }
 
     pub(super) fn line(&mut self, text: &str) -> io::Result<()> {
@@ -43,6 +50,9 @@ impl<W: Write> BlockWriter<W> {
         if let Some(comment) = self.comment.take() {
             builder = builder.comment(with_checksum(&comment));
         }
+        if let Some(cluster) = self.cluster.take() {
+            builder = builder.extra([&CLUSTER_SUBFIELD[..], &cluster.0.to_be_bytes()].concat());
+        }
         // Level 1 may use fixed Huffman codes, which cannot undo the overhead of base64.
         let mut encoder = builder.write(&mut self.out, Compression::new(2));
         encoder.write_all(&self.block)?;
@@ -56,11 +66,13 @@ pub(super) struct BlockReader<R> {
     input: BufReader<R>,
     block: Cursor<Vec<u8>>,
     comment: Option<String>,
+    /// The cluster that the backup is of, unless it is from before sloop 0.5.
+    pub(super) cluster: Option<ClusterId>,
 }
 
 impl<R: Read> BlockReader<R> {
     pub(super) fn new(input: R) -> BlockReader<R> {
-        BlockReader { input: BufReader::new(input), block: Cursor::default(), comment: None }
+        BlockReader { input: BufReader::new(input), block: Cursor::default(), comment: None, cluster: None }
     }
 
     /// Returns the comment of the current block, unless it is corrupt.
@@ -78,6 +90,7 @@ impl<R: Read> Read for BlockReader<R> {
             let mut decoder = GzDecoder::new(&mut self.input);
             let comment = decoder.header().and_then(|header| header.comment());
             self.comment = comment.map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+            self.cluster = self.cluster.or(decoder.header().and_then(|header| parse_cluster(header.extra()?)));
             let read = decoder.by_ref().take(MAX_BLOCK_BYTES + 1).read_to_end(&mut block);
             read.map_err(|error| io::Error::other(format!("truncated, corrupt or not a backup: {error}")))?;
             if block.len() as u64 > MAX_BLOCK_BYTES {
@@ -87,6 +100,10 @@ impl<R: Read> Read for BlockReader<R> {
         }
         self.block.read(buffer)
     }
+}
+
+fn parse_cluster(extra: &[u8]) -> Option<ClusterId> {
+    Some(ClusterId(u128::from_be_bytes(extra.strip_prefix(&CLUSTER_SUBFIELD)?.try_into().ok()?)))
 }
 
 fn with_checksum(comment: &str) -> String {

@@ -15,8 +15,6 @@ use crate::terminal::escape;
 /// Verified backups, oldest first.
 pub(super) type Chain = Vec<(PathBuf, Contents)>;
 
-type Reader = fn(&Path) -> Result<Contents, CliError>;
-
 /// The way out of any problem with an earlier backup.
 pub(super) const FULL_BACKUP_HINT: &str = "For a full backup, omit --since";
 
@@ -25,52 +23,17 @@ pub(super) fn new_link(cursor: String, parent: Option<Parent>) -> Result<Link, C
     Ok(Link { id: format!("{:016x}", getrandom::u64().map_err(CliError::failure)?), cursor, parent })
 }
 
-/// Returns the link that a backup starts with if it follows `old`. It will be saved in `dir`, which must
-/// have the whole chain, unless it is a stream.
-pub(super) fn link_after(old: &Path, prefix: &[u8], dir: Option<&Path>) -> Result<Link, CliError> {
-    let old = old.canonicalize().map_err(CliError::for_path(old))?;
-    let shown = old.display();
-    if old.is_dir() {
-        return Err(CliError::usage(format!("{shown} is a directory: name one of the backups in it, or add --retain")));
-    }
-    if dir.is_some_and(|dir| dir.canonicalize().ok().as_deref() != old.parent()) {
-        return Err(CliError::usage(format!("a restore looks for {shown} beside the new backup: use its directory")));
-    }
-    let mut manifest = read_header(&old).map_err(|error| in_file(&old, error))?.manifest;
-    if dir.is_some() {
-        let contents = Contents { keys: 0, manifest: manifest.clone() };
-        with_ancestors(&old, contents, read_header).map_err(|error| error.with_hint(FULL_BACKUP_HINT))?;
-    }
-    if manifest.parent().is_some() {
-        // Unlike a full backup, which would take long to read, it has its cursor at the end.
-        manifest = file::verify(file::open(&old)?).map_err(|error| in_file(&old, error))?.manifest;
-    }
-    if manifest.prefix != prefix {
-        let prefix = escape(&manifest.prefix);
-        return Err(CliError::usage(format!("{shown} has the prefix \"{prefix}\": use the same, or omit --since")));
-    }
-    let Some(Link { id, cursor, .. }) = manifest.link else {
-        return Err(CliError::usage(format!(
-            "{shown} has no cursor, because the cluster had no change feed (see `change_retention`), or because of \
-             --quorum or --skip-unreadable: take a full backup, without --since"
-        )));
-    };
-    let name = old.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    new_link(cursor, Some(Parent { id, name }))
-}
-
 /// Reads the backup at `path` and all its ancestors. Fails if one is missing, corrupt or from another chain.
 pub(super) fn verify(path: &Path, backup: BlockReader<impl Read>) -> Result<Chain, CliError> {
     with_ancestors(path, file::verify(backup)?, |path| file::verify(file::open(path)?))
 }
 
-/// Returns what the header of a backup says, without counting its keys.
-fn read_header(path: &Path) -> Result<Contents, CliError> {
-    Ok(Contents { keys: 0, manifest: file::read_header(file::open(path)?)?.manifest })
-}
-
 /// Returns the chain that ends in the backup at `path`, after reading each ancestor with `read`.
-fn with_ancestors(path: &Path, mut contents: Contents, read: Reader) -> Result<Chain, CliError> {
+pub(super) fn with_ancestors(
+    path: &Path,
+    mut contents: Contents,
+    mut read: impl FnMut(&Path) -> Result<Contents, CliError>,
+) -> Result<Chain, CliError> {
     let mut chain = vec![];
     let mut path = path.to_owned();
     while let Some(parent) = contents.manifest.parent().cloned() {
@@ -81,7 +44,8 @@ fn with_ancestors(path: &Path, mut contents: Contents, read: Reader) -> Result<C
         let parent_path = parent_path(&path, &parent)?;
         chain.push((path, contents));
         path = parent_path;
-        contents = read_parent(&path, &parent, &chain, read).map_err(|error| in_file(&path, error).with_hint(hint))?;
+        contents =
+            read_parent(&path, &parent, &chain, &mut read).map_err(|error| in_file(&path, error).with_hint(hint))?;
     }
     chain.push((path, contents));
     chain.reverse();
@@ -96,7 +60,12 @@ fn parent_path(child: &Path, parent: &Parent) -> Result<PathBuf, CliError> {
     Ok(child.with_file_name(name))
 }
 
-fn read_parent(path: &Path, parent: &Parent, descendants: &Chain, read: Reader) -> Result<Contents, CliError> {
+fn read_parent(
+    path: &Path,
+    parent: &Parent,
+    descendants: &Chain,
+    read: impl FnOnce(&Path) -> Result<Contents, CliError>,
+) -> Result<Contents, CliError> {
     if !file::is_regular(path) {
         return Err(CliError::failure("the file is missing"));
     }
@@ -116,7 +85,7 @@ pub(super) fn stream_error(parent: &Parent) -> CliError {
     ))
 }
 
-fn in_file(path: &Path, error: CliError) -> CliError {
+pub(super) fn in_file(path: &Path, error: CliError) -> CliError {
     CliError { message: format!("{}: {}", path.display(), error.message), ..error }
 }
 

@@ -1,10 +1,13 @@
-//! Backup files. A file has a temporary name until it is complete and fsynced.
+//! Backup files. A file has no name, or a temporary one, until it is complete and fsynced.
 
 use std::fs::{self, File};
-use std::io::{self, IsTerminal, Read};
-use std::path::{Path, PathBuf};
+use std::io::{self, IsTerminal, Read, Seek};
+use std::os::fd::AsRawFd;
+use std::path::{self, Path, PathBuf};
 
-use tempfile::NamedTempFile;
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat};
+use sloop_client::Key;
+use tempfile::TempPath;
 
 use super::blocks::BlockReader;
 use crate::command::CliError;
@@ -13,7 +16,7 @@ use crate::data::manifest::Manifest;
 use crate::data::run::input;
 
 /// What a backup contains.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Contents {
     pub(super) keys: u64,
     pub(super) manifest: Manifest,
@@ -51,17 +54,34 @@ pub(super) fn read_header<R: Read>(backup: BlockReader<R>) -> Result<DumpReader<
 
 /// Reads a whole backup. Fails if it is truncated or corrupt.
 pub(super) fn verify(backup: BlockReader<impl Read>) -> Result<Contents, CliError> {
+    verify_keys(backup, |_| {})
+}
+
+/// Like [`verify`], but also passes each key to `visit`.
+pub(super) fn verify_keys(backup: BlockReader<impl Read>, mut visit: impl FnMut(&Key)) -> Result<Contents, CliError> {
     let unusable = |error: CliError| error.with_hint("This backup cannot be restored: use another one");
     let mut dump = read_header(backup).map_err(unusable)?;
     let link = dump.manifest.link.clone();
-    while dump.next_key().map_err(unusable)?.is_some() {}
+    while let Some((key, _)) = dump.next_key().map_err(unusable)? {
+        visit(&key);
+    }
     dump.manifest.link = dump.manifest.link.or(link);
     Ok(Contents { keys: dump.keys, manifest: dump.manifest })
 }
 
-/// A backup that is being written to `NAME.RANDOM.tmp`. Dropping it deletes that file.
+/// Creates a directory and its parents, so that they survive a power cut.
+pub(super) fn create_dir(dir: &Path) -> io::Result<()> {
+    let dir = path::absolute(dir)?;
+    let missing = dir.ancestors().take_while(|path| !path.exists()).count();
+    fs::create_dir_all(&dir)?;
+    dir.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+}
+
+/// A backup that is being written. It has no name, so that even a killed command leaves nothing behind. If the file
+/// system does not allow that, it is `NAME.RANDOM.tmp` until it is dropped.
 pub(super) struct NewFile {
-    pub(super) temp: NamedTempFile,
+    pub(super) file: File,
+    temp: Option<TempPath>,
     path: PathBuf,
     pub(super) dir: PathBuf,
 }
@@ -75,15 +95,41 @@ impl NewFile {
             return Err(CliError::failure(format!("{path} exists or is a directory: name a new file for the backup")));
         };
         let dir = Path::new(".").join(dir);
-        fs::create_dir_all(&dir).map_err(CliError::for_path(&dir))?;
+        create_dir(&dir).map_err(CliError::for_path(&dir))?;
+        if let Some(file) = create_unnamed(&dir) {
+            return Ok(NewFile { file, temp: None, path: path.to_owned(), dir });
+        }
         let temp = tempfile::Builder::new().prefix(&format!("{}.", name.display())).suffix(".tmp").tempfile_in(&dir)?;
-        Ok(NewFile { temp, path: path.to_owned(), dir })
+        let (file, temp) = temp.into_parts();
+        Ok(NewFile { file, temp: Some(temp), path: path.to_owned(), dir })
+    }
+
+    /// Reads back what has been written.
+    pub(super) fn verify(&mut self) -> Result<Contents, CliError> {
+        self.file.rewind()?;
+        verify(BlockReader::new(&self.file))
     }
 
     /// Makes the file durable under its final name.
     pub(super) fn publish(self) -> io::Result<()> {
-        self.temp.as_file().sync_all()?;
-        self.temp.persist(self.path)?;
+        self.file.sync_all()?;
+        match self.temp {
+            Some(temp) => temp.persist(self.path)?,
+            None => linkat(CWD, descriptor_path(&self.file), CWD, self.path, AtFlags::SYMLINK_FOLLOW)?,
+        }
+        // The link count is part of the file.
+        self.file.sync_all()?;
         File::open(self.dir)?.sync_all()
     }
+}
+
+/// Creates a file without a name, unless it could not be given one later.
+fn create_unnamed(dir: &Path) -> Option<File> {
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR).ok()?);
+    descriptor_path(&file).exists().then_some(file)
+}
+
+fn descriptor_path(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }

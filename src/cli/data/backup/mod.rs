@@ -4,10 +4,12 @@
 //! nodes. It is a compressed dump, with the same bytes in a file and in a stream. An incremental backup reads the
 //! keys that the change feed names instead.
 
+mod base;
 mod blocks;
 mod chain;
 mod changed_keys;
 mod file;
+mod nightly;
 mod restore;
 mod revisions;
 mod rotation;
@@ -17,7 +19,6 @@ mod tests;
 use std::io::{self, IsTerminal, Write};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use argh::FromArgs;
 use futures_util::future::try_join_all;
@@ -25,15 +26,16 @@ use sloop_client::{Client, Key};
 use sloop_wire::quorum::{format_quorum, parse_quorum};
 use tokio::sync::Mutex;
 
+use self::base::{Base, KeyFilter};
 use self::blocks::BlockWriter;
 use self::changed_keys::ChangedKeyReader;
 use self::file::{Contents, NewFile, is_stream};
 use self::restore::Restore;
-use self::rotation::Rotation;
-use super::dump_format;
+use super::dump_format::{self, SavedValue};
 use super::entries::{Entries, ReadOptions, read_error};
 use super::manifest::{Link, Manifest};
-use super::run::{CommandResult, run};
+use super::retry::cluster_id;
+use super::run::{CommandResult, run, unmatched_prefix_note};
 use super::throttle::Throttle;
 use crate::command::{CliError, CommandOutput};
 use crate::config::parse_rate;
@@ -67,10 +69,11 @@ struct Create {
     /// new file for the backup, or - for standard output; with --retain, the directory for all backups
     #[argh(positional, from_str_fn(parse_path))]
     path: PathBuf,
-    /// write to a file named after the current time, verify it, and then delete all but this many backups
+    /// write to a file named after the current time, verify it, and then delete all but this many of the cluster's
     #[argh(option, from_str_fn(parse_count))]
     retain: Option<NonZeroUsize>,
-    /// save only the changes since this backup, in the same directory; with --retain, the directory means its newest
+    /// save only the changes since this backup, in the same directory; with --retain, the directory means its newest, if
+    /// that can be extended
     #[argh(option, from_str_fn(parse_path))]
     since: Option<PathBuf>,
     /// back up only keys with this prefix
@@ -127,80 +130,65 @@ impl Create {
         if self.since.is_some() && !self.is_strict() {
             return Err(CliError::usage("--quorum and --skip-unreadable need a full backup: omit --since"));
         }
-        if let Some(count) = self.retain {
-            return Ok(CommandResult {
-                output: self.rotate(&client, prefix, count).await?,
-                ..CommandResult::default()
-            });
-        }
         let mut result = CommandResult::default();
-        let contents = if is_stream(&self.path) {
+        let Contents { keys, manifest } = match self.retain {
+            Some(count) => self.rotate(&client, &prefix, count, &mut result).await?,
+            None => self.write_one(&client, &prefix, &mut result).await?,
+        };
+        if keys == 0 && manifest.parent().is_none() {
+            result.notes.push(unmatched_prefix_note(&prefix, keys).unwrap_or("the backup has no keys".to_owned()));
+        }
+        if prefix.is_empty()
+            && manifest.skipped.is_empty()
+            && let Err(error) = client.announce_backup().await
+        {
+            result.notes.push(format!("the cluster's metrics do not show this backup: {error}"));
+        }
+        Ok(CommandResult { error: manifest.skipped_error(), ..result })
+    }
+
+    /// Writes a backup to the given file or to standard output.
+    async fn write_one(
+        &self,
+        client: &Client,
+        prefix: &[u8],
+        result: &mut CommandResult,
+    ) -> Result<Contents, CliError> {
+        if is_stream(&self.path) {
             if io::stdout().is_terminal() {
                 return Err(CliError::usage("standard output is a terminal: pipe the backup into another command"));
             }
-            let link = self.since.as_ref().map(|old| chain::link_after(old, &prefix, None)).transpose()?;
-            let written = self.write(&client, prefix, link, io::stdout()).await;
+            let base = self.since.as_ref().map(|old| Base::open(old, prefix, None)).transpose()?;
+            let written = self.write(client, prefix.to_vec(), base, io::stdout()).await;
             let contents = written.map_err(|error| error.with_hint("The backup is truncated: discard it"))?;
             result.notes.push(summary(&self.path, &contents));
-            contents
-        } else {
-            let mut new = NewFile::create(&self.path)?;
-            let link = self.since.as_ref().map(|old| chain::link_after(old, &prefix, Some(&new.dir))).transpose()?;
-            let written = self.write(&client, prefix, link, &mut new.temp).await;
-            let contents = written.map_err(|error| error.with_hint("No backup was saved"))?;
-            new.publish().map_err(CliError::for_path(&self.path))?;
-            result.output.line(&summary(&self.path, &contents));
-            contents
-        };
-        Ok(CommandResult { error: contents.manifest.skipped_error(), ..result })
+            return Ok(contents);
+        }
+        let new = NewFile::create(&self.path)?;
+        let base = self.since.as_ref().map(|old| Base::open(old, prefix, Some(&new.dir))).transpose()?;
+        let written = self.write(client, prefix.to_vec(), base, &new.file).await;
+        let contents = written.map_err(|error| error.with_hint("No backup was saved"))?;
+        new.publish().map_err(CliError::for_path(&self.path))?;
+        result.output.line(&summary(&self.path, &contents));
+        Ok(contents)
     }
 
-    /// Adds a backup to the directory, and deletes old ones only after it has been verified.
-    async fn rotate(&self, client: &Client, prefix: Vec<u8>, count: NonZeroUsize) -> Result<CommandOutput, CliError> {
-        if is_stream(&self.path) {
-            return Err(CliError::usage("--retain needs a directory, not standard output"));
-        }
-        if self.skip_unreadable {
-            return Err(CliError::usage(
-                "a partial backup must not replace others: omit --retain or --skip-unreadable",
-            ));
-        }
-        let mut rotation = Rotation::open(&self.path)?;
-        let old = match self.since.as_deref() {
-            Some(since) if since.canonicalize().ok() == self.path.canonicalize().ok() => {
-                Some(rotation.newest_with_cursor(&prefix)?)
-            }
-            since => since,
-        };
-        let link = old.map(|old| chain::link_after(old, &prefix, Some(&self.path))).transpose()?;
-        #[expect(clippy::disallowed_methods, reason = "a backup is named after the wall clock time")]
-        let path = rotation.path(SystemTime::now());
-        let mut new = NewFile::create(&path)?;
-        let hint = "No backup was saved, and the earlier ones are unchanged";
-        self.write(client, prefix, link, &mut new.temp).await.map_err(|error| error.with_hint(hint))?;
-        let chain = chain::verify(new.temp.path(), file::open(new.temp.path())?)?;
-        new.publish().map_err(CliError::for_path(&path))?;
-        let mut output = CommandOutput::from(summary(&path, &chain[chain.len() - 1].1) + "\n");
-        rotation.exempt_unless_replaced_by(&chain[0].1);
-        for deleted in rotation.retain(count)? {
-            output.line(&format!("deleted {}", deleted.display()));
-        }
-        Ok(output)
-    }
-
-    /// Writes a full backup or, given the link that it starts with, an incremental one.
+    /// Writes a full backup or, given the one that it follows, an incremental one.
     async fn write(
         &self,
         client: &Client,
         prefix: Vec<u8>,
-        link: Option<Link>,
+        base: Option<Base>,
         out: impl Write,
     ) -> Result<Contents, CliError> {
+        let (link, saved) = base.map(|base| (Some(base.link), base.keys)).unwrap_or_default();
+        let mut blocks = BlockWriter::new(out);
+        blocks.cluster = Some(cluster_id(client).await?);
         let mut manifest = Manifest { prefix, quorum: self.quorum.map(format_quorum), link, ..Manifest::default() };
         if revisions::apply_to(&manifest.prefix) {
             manifest.revision_floor = Some(revisions::floor(client, 0).await?);
         }
-        let sink = Mutex::new(Sink { blocks: BlockWriter::new(out), throttle: Throttle::new(self.rate), keys: 0 });
+        let sink = Mutex::new(Sink { blocks, throttle: Throttle::new(self.rate), keys: 0, saved });
         let highest = match manifest.link.clone() {
             Some(link) => self.write_changes(client, &mut manifest, link, &sink).await?,
             None => self.write_all(client, &mut manifest, &sink).await?,
@@ -274,8 +262,7 @@ async fn write_entries(mut entries: Entries, sink: &Mutex<Sink<impl Write>>) -> 
         let mut sink = sink.lock().await;
         for (key, values) in &batch {
             sink.throttle.admit(key, values).await;
-            sink.blocks.line(&dump_format::entry(key, values))?;
-            sink.keys += 1;
+            sink.save(key, values)?;
         }
     }
     Ok(entries)
@@ -286,6 +273,22 @@ struct Sink<W> {
     blocks: BlockWriter<W>,
     throttle: Throttle,
     keys: u64,
+    /// The keys that an incremental backup and its chain have, if they are known.
+    saved: Option<KeyFilter>,
+}
+
+impl<W: Write> Sink<W> {
+    /// Writes a key, unless it has come and gone since the last backup.
+    fn save(&mut self, key: &Key, values: &[SavedValue]) -> io::Result<()> {
+        if let Some(saved) = &mut self.saved {
+            if values.iter().all(SavedValue::is_key_ttl) && !saved.may_contain(key) {
+                return Ok(());
+            }
+            saved.insert(key);
+        }
+        self.keys += 1;
+        self.blocks.line(&dump_format::entry(key, values))
+    }
 }
 
 fn summary(path: &Path, Contents { keys, manifest }: &Contents) -> String {

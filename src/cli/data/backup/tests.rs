@@ -11,6 +11,7 @@ use sloop_wire::ring::Ring;
 use tokio::time::Instant;
 
 use super::blocks::BlockReader;
+use super::rotation::Rotation;
 use super::*;
 use crate::data::dump_format::SavedValue;
 use crate::data::dump_reader::DumpReader;
@@ -219,7 +220,6 @@ async fn rotation_deletes_only_old_and_interrupted_backups() {
     assert_eq!(verify(&new).unwrap().keys, 1);
     assert!(output.starts_with(&format!("{} is complete", new.display())), "{output}");
     assert!(output.ends_with(&format!("\ndeleted {}/2001-01-01T235959Z\n", dir.display())), "{output}");
-    assert_eq!(Rotation::open(dir).unwrap().retain(NonZeroUsize::MIN).unwrap()[0], new, "it is the newest");
 }
 
 #[tokio::test]
@@ -239,11 +239,12 @@ async fn failed_or_concurrent_rotation_deletes_no_backup() {
     let old = dir.path().join("2001-01-01T000000Z");
     create(&client, &old).await.unwrap();
 
-    let running = Rotation::open(dir.path()).unwrap();
+    let running = Rotation::open(dir.path(), cluster_id(&client).await.unwrap()).unwrap();
     let error = rotate(&client, dir.path(), "1").await.unwrap_err().message;
     assert!(error.contains("another backup is being written"), "{error}");
     drop(running);
 
+    node.inject(Fault::None).await;
     node.inject(Fault::Reject(ServerError::Forbidden { reason: "the token was revoked".into() })).await;
     let error = rotate(&client, dir.path(), "1").await.unwrap_err().message;
     assert!(error.contains("the earlier ones are unchanged"), "{error}");
@@ -259,18 +260,134 @@ async fn rotation_keeps_what_the_new_backup_cannot_replace() {
     create(&client, &full).await.unwrap();
     fs::write(&foreign, "").unwrap();
 
-    let (_empty_node, empty) = start_node().await;
-    rotate(&empty, temp.path(), "1").await.unwrap();
+    client.delete("a").await.unwrap();
+    rotate(&client, temp.path(), "1").await.unwrap();
     assert_eq!(verify(&full).unwrap().keys, 1);
     assert!(foreign.exists());
 
     let partial = Manifest { prefix: b"cart:".to_vec(), ..Manifest::default() };
     let weaker = Manifest { quorum: Some("1".to_owned()), ..Manifest::default() };
     for manifest in [partial, weaker] {
-        let mut rotation = Rotation::open(temp.path()).unwrap();
-        rotation.exempt_unless_replaced_by(&Contents { keys: 1, manifest });
-        assert!(rotation.retain(NonZeroUsize::MIN).unwrap().is_empty());
+        let mut rotation = Rotation::open(temp.path(), cluster_id(&client).await.unwrap()).unwrap();
+        let new = vec![(PathBuf::from("new"), Contents { keys: 1, manifest })];
+        assert!(rotation.retain(NonZeroUsize::MIN, &new).unwrap().is_empty());
     }
+}
+
+fn day(dir: &Path, day: u8) -> PathBuf {
+    dir.join(format!("2001-01-{day:02}T000000Z"))
+}
+
+/// Runs the nightly job, and returns its new backup and its notes.
+async fn night(client: &Client, dir: &Path, count: &str, is_incremental: bool) -> (PathBuf, String) {
+    let name = dir.to_str().unwrap();
+    let words = [name, "--retain", count, "--since", name];
+    let create = Create::from_args(&["create"], &words[..if is_incremental { 5 } else { 3 }]).unwrap();
+    let notes = create.execute(client.clone()).await.unwrap().notes.join("\n");
+    (dir.join(names(dir).pop().unwrap()), notes)
+}
+
+/// Returns bytes that do not compress.
+fn random_bytes(count: usize) -> Vec<u8> {
+    let mut bytes = vec![0; count];
+    getrandom::fill(&mut bytes).unwrap();
+    bytes
+}
+
+/// Cuts off the end of a backup, whose header stays readable if it has several blocks.
+fn truncate(path: &Path) {
+    let bytes = fs::read(path).unwrap();
+    fs::write(path, &bytes[..bytes.len() - 1]).unwrap();
+}
+
+#[tokio::test]
+async fn rotation_neither_prunes_nor_extends_backups_of_other_or_unknown_clusters() {
+    let (_node, client) = start_node().await;
+    let (_other_node, other) = start_node().await;
+    client.put("a", "1").await.unwrap();
+    other.put("b", "1").await.unwrap();
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    create(&client, &day(dir, 2)).await.unwrap();
+    fs::write(day(dir, 1), compress(&decompress(&day(dir, 2)))).unwrap();
+    create(&other, &day(dir, 3)).await.unwrap();
+
+    let (second, notes) = night(&client, dir, "1", true).await;
+    assert_eq!(verify(&second).unwrap().manifest.parent().unwrap().name, "2001-01-02T000000Z");
+    assert!(notes.contains("did not record their cluster: 2001-01-01T000000Z"), "{notes}");
+    assert!(notes.contains("another cluster: 2001-01-03T000000Z"), "{notes}");
+    let (third, _) = night(&client, dir, "1", false).await;
+    assert_eq!(Vec::from_iter(names(dir).iter().map(|name| dir.join(name))), [day(dir, 1), day(dir, 3), third]);
+}
+
+#[tokio::test]
+async fn truncated_backup_is_neither_counted_nor_extended() {
+    let (_node, client) = start_node().await;
+    client.put("a", vec![b'a'; 300_000]).await.unwrap();
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let [expired, good, torn, orphan] = [1, 2, 3, 4].map(|number| day(dir, number));
+    for path in [&expired, &good, &torn] {
+        create(&client, path).await.unwrap();
+    }
+    create_since(&client, &orphan, &torn).await.unwrap();
+    truncate(&torn);
+    for old in [&torn, &orphan] {
+        let error = create_since(&client, &dir.join("next"), old).await.unwrap_err().message;
+        assert!(error.contains("03T000000Z: line 3: truncated") && error.contains("omit --since"), "{error}");
+    }
+
+    let (new, notes) = night(&client, dir, "2", true).await;
+    assert_eq!(verify(&new).unwrap().manifest.parent(), None);
+    assert_eq!(notes.matches("--retain does not count").count(), 2, "{notes}");
+    assert!(good.exists() && !expired.exists());
+    night(&client, dir, "2", false).await;
+    assert!(names(dir).len() == 2 && new.exists(), "{:?}", names(dir));
+}
+
+#[tokio::test]
+async fn nightly_job_takes_a_full_backup_if_an_incremental_one_will_not_do() {
+    let (node, client) = start_node().await;
+    client.put("a", "1").await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let expect_full = async |reason: &str| {
+        let (new, notes) = night(&client, dir.path(), "9", true).await;
+        assert!(notes.starts_with("this is a full backup") && notes.contains(reason), "{notes}");
+        assert_eq!(verify(&new).unwrap().manifest.parent(), None);
+    };
+    expect_full("no backup of this cluster").await;
+
+    // The first requests ask for the cluster's ID, twice.
+    node.inject(Fault::None).await;
+    node.inject(Fault::None).await;
+    node.inject(Fault::Reject(ServerError::CursorExpired)).await;
+    expect_full("expired").await;
+
+    client.put("b", random_bytes(100_000)).await.unwrap();
+    expect_full("twice as large").await;
+
+    let (new, notes) = night(&client, dir.path(), "9", true).await;
+    assert!(verify(&new).unwrap().manifest.parent().is_some() && notes.is_empty(), "{notes}");
+}
+
+#[tokio::test]
+async fn incremental_backup_omits_keys_that_came_and_went() {
+    let (_node, client) = start_node().await;
+    let dir = tempfile::tempdir().unwrap();
+    let [full, next] = ["full", "next"].map(|name| dir.path().join(name));
+    client.put_many(["stays", "goes"].map(|key| (key, "1"))).await;
+    create(&client, &full).await.unwrap();
+    client.delete("goes").await.unwrap();
+    for session in 0..100 {
+        client.put(format!("session:{session}"), "open").await.unwrap();
+        client.delete(format!("session:{session}")).await.unwrap();
+    }
+    create_since(&client, &next, &full).await.unwrap();
+    let text = decompress(&next);
+    assert_eq!(
+        Vec::from_iter(text.lines().filter(|line| line.contains("siblings"))),
+        [r#"{"key":"goes","siblings":[]}"#]
+    );
 }
 
 #[tokio::test]
@@ -381,7 +498,7 @@ async fn broken_chain_restores_nothing() {
     fs::write(second, bytes).unwrap();
     fs::remove_file(full).unwrap();
     assert!(error().await.contains("full: the file is missing"));
-    let extension = chain::link_after(third, b"", Some(dir.path())).unwrap_err().message;
+    let extension = create_since(&from, &dir.path().join("fourth"), third).await.unwrap_err().message;
     assert!(extension.contains("full: the file is missing") && extension.contains("omit --since"), "{extension}");
     create(&from, full).await.unwrap();
     assert!(error().await.contains("full: this is another backup"));
@@ -396,7 +513,8 @@ async fn incremental_backup_rejects_unsuitable_parents() {
     create(&client, &full).await.unwrap();
     create_with(&client, &carts, &["--prefix", "cart:"]).await.unwrap();
     create_with(&client, &weak, &["--skip-unreadable"]).await.unwrap();
-    // The first request asks for the cluster time.
+    // The first requests ask for the cluster's ID and time.
+    node.inject(Fault::None).await;
     node.inject(Fault::None).await;
     node.inject(Fault::Reject(ServerError::ChangesDisabled { reason: "off".into() })).await;
     create(&client, &old).await.unwrap();

@@ -13,6 +13,7 @@ mod cluster;
 mod cluster_cli;
 mod command;
 mod connection_limits;
+mod copies;
 mod destructive;
 mod dev;
 mod diagnostics;

@@ -1,0 +1,53 @@
+//! Keeps `sloop changes | sloop load` from writing to a cluster that the changes are not meant for.
+
+use std::path::Path;
+
+use sloop_client::Client;
+
+use super::cursor_file::CursorFile;
+use super::manifest::{Manifest, Route};
+use super::retry::cluster_id;
+use crate::command::CliError;
+
+/// Checks that an input with this header may be loaded into the client's cluster, and locks the file for its cursors.
+/// `file` is the input's path, unless it is standard input.
+pub(super) async fn check_target(
+    client: &Client,
+    header: &Manifest,
+    prefix: &[u8],
+    file: Option<&Path>,
+    save_cursor: Option<&Path>,
+) -> Result<Option<CursorFile>, CliError> {
+    if header.route.is_none() && save_cursor.is_none() {
+        return Ok(None);
+    }
+    let cluster = cluster_id(client).await?.to_string();
+    let target = if prefix.is_empty() { cluster.clone() } else { format!("{cluster}/{}", hex::encode(prefix)) };
+    if let Some(Route { source, target: intended }) = &header.route {
+        // Like any dump, saved changes may roll back their own cluster.
+        let file = file.filter(|path| *path != Path::new("-")).unwrap_or(Path::new("/dev/stdin"));
+        if *source != cluster {
+            check_owner(intended.as_deref(), &target)?;
+        } else if save_cursor.is_some() || !file.is_file() {
+            return Err(CliError::usage(
+                "the changes come from this very cluster, where they would overwrite newer writes: name the target \
+                 with --addr. To roll keys back on purpose, load the changes with --file, and without --save-cursor",
+            ));
+        }
+    }
+    let Some(path) = save_cursor else { return Ok(None) };
+    let file = CursorFile::open(path, target.clone())?;
+    check_owner(file.saved_target(), &target)?;
+    Ok(Some(file))
+}
+
+/// Fails if a cursor was saved for another copy. One without an owner is adopted.
+fn check_owner(owner: Option<&str>, target: &str) -> Result<(), CliError> {
+    match owner {
+        Some(owner) if owner != target => Err(CliError::usage(format!(
+            "the cursor file is for another cluster or --prefix ({owner}, not {target}), so this copy would lack the \
+             earlier changes: check --addr, or start a new copy with a new cursor file"
+        ))),
+        _ => Ok(()),
+    }
+}

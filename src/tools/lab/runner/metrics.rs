@@ -103,6 +103,8 @@ fn allocated_bytes(directory: &Path) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+
     use sloop_loadgen::workload::Rng;
 
     use super::*;

@@ -71,7 +71,7 @@ fn killed_backup_leaves_no_file() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     fill(&node);
-    let mut backup = node.command(&["backup", "create", "--rate", "10KiB"]).arg(dir.path().join("a")).spawn().unwrap();
+    let mut backup = node.command(&["backup", "create", "--rate", "64KiB"]).arg(dir.path().join("a")).spawn().unwrap();
     eventually("the backup has opened its file", || {
         let descriptors = fs::read_dir(format!("/proc/{}/fd", backup.id())).unwrap().flatten();
         descriptors.filter_map(|entry| fs::read_link(entry.path()).ok()).any(|path| path.starts_with(&dir))

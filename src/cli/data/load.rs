@@ -26,7 +26,7 @@ use super::load_key::{Effect, Keep, load_key};
 use super::manifest::Manifest;
 use super::mirror::check_target;
 use super::retry::{Retries, with_retries};
-use super::run::{CommandResult, input, key_error, run};
+use super::run::{CommandResult, input, key_error, run, unmatched_prefix_note};
 use super::throttle::Throttle;
 use crate::command::{CliError, CommandOutput};
 use crate::files::decode;
@@ -85,6 +85,7 @@ impl Load {
         let cursor_file =
             check_target(&client, &dump.manifest, &prefix, self.file.as_deref(), self.save_cursor.as_deref()).await?;
         let mut loader = Loader::new(client, if self.keep { Keep::Values } else { Keep::Nothing }, None);
+        let is_feed = dump.manifest.route.is_some();
         let lines = BackgroundReader::spawn(dump)?;
         let result = loader.write_lines(lines, &prefix, cursor_file).await;
         let result = loader.finish(result).await;
@@ -95,6 +96,9 @@ impl Load {
         })?;
         loaded.check()?;
         let mut notes = Vec::from_iter(manifest.quorum_note());
+        if !is_feed {
+            notes.extend(unmatched_prefix_note(&prefix, loaded.keys));
+        }
         let mut output = CommandOutput::default();
         if self.json {
             let LoadStats { keys, written, replaced, deleted, expired, .. } = loaded;
@@ -111,7 +115,7 @@ impl Load {
 /// The result of a load.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LoadStats {
-    keys: u64,
+    pub(super) keys: u64,
     written: u64,
     /// How many of the written keys had other values, and how many have none now.
     replaced: u64,

@@ -18,7 +18,7 @@ use crate::data::load_key::Keep;
 use crate::data::manifest::Manifest;
 use crate::data::partitions::Partitions;
 use crate::data::retry::with_retries;
-use crate::data::run::CommandResult;
+use crate::data::run::{CommandResult, unmatched_prefix_note};
 use crate::format;
 use crate::options::parse_path;
 
@@ -123,7 +123,8 @@ impl Restore {
         }
         loader.stats.check()?;
         let output = CommandOutput::from(format!("{}\n", loader.stats));
-        Ok(CommandResult { output, notes: vec![], error: dump.manifest.skipped_error() })
+        let notes = Vec::from_iter(unmatched_prefix_note(&prefix, loader.stats.keys));
+        Ok(CommandResult { output, notes, error: dump.manifest.skipped_error() })
     }
 
     /// Fails if `--prune` would delete keys that the backup has merely missed.

@@ -30,8 +30,7 @@ fn metric_has_the_time_of_the_last_backup_of_all_keys() {
     node.put("item:1", "1");
     let create = |arguments: &[&str]| node.command(&["backup", "create"]).args(arguments).current_dir(&dir).run();
 
-    assert_eq!(create(&["items", "--prefix", "item:"]).expect_code(0).stderr, "");
-    create(&["none", "--prefix", "item:*"]).expect_error(0, "no key begins with \"item:*\"");
+    create(&["items", "--prefix", "item:"]).ok();
     create(&["next", "--since", "missing"]).expect_code(5);
     create(&["~/monday"]).expect_error(2, "no shell has expanded ~");
     assert_eq!(node.metric(LAST_BACKUP), 0.0);
@@ -117,8 +116,18 @@ fn changes_cannot_be_piped_into_their_own_cluster() {
     assert_eq!(node.values("a"), ["new"]);
     load(&[]).ok();
     assert_eq!(node.values("a"), ["old"]);
+}
 
-    for command in ["changes", "dump"] {
-        node.run(&[command, "--prefix", "a*"]).expect_error(0, "no key begins with \"a*\"");
+#[test]
+fn prefix_that_matches_no_key_is_noted() {
+    let dir = temp_dir();
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&FEED);
+    node.put("a", "1");
+    let run = |line: &str| node.command(&Vec::from_iter(line.split(' '))).current_dir(&dir).run();
+    assert_eq!(run("backup create backup --prefix a").expect_code(0).stderr, "");
+    run("dump --file dump").ok();
+    for command in ["backup create none", "backup restore backup", "dump", "load --file dump", "changes"] {
+        run(&format!("{command} --prefix a*")).expect_error(0, "no key begins with \"a*\"");
     }
 }

@@ -20,6 +20,7 @@ mod config;
 mod logging;
 mod reload;
 mod serve;
+mod migrate;
 mod supervisor;
 mod data;
 mod http;
@@ -75,6 +76,7 @@ enum Command {
     Backup(data::Backup),
     Cluster(WithGlobalArgs<AdminArgs, cluster::Command>),
     Wait(WithGlobalArgs<AdminArgs, wait::Wait>),
+    Migrate(migrate::Migrate),
     Tls(tls::Command),
     Bench(Box<bench::Bench>),
     Check(check::Check),
@@ -109,6 +111,7 @@ impl Command {
             Command::Backup(backup) => backup.run(),
             Command::Cluster(WithGlobalArgs { options, command }) => command.run(&options),
             Command::Wait(WithGlobalArgs { options, command }) => command.run(&options),
+            Command::Migrate(migrate) => migrate.run(),
             Command::Tls(tls) => tls.run(),
             Command::Bench(bench) => bench.run(),
             Command::Check(check) => check.run(),

@@ -41,14 +41,23 @@ pub enum LsmError {
         /// The directory of the LSM tree.
         path: PathBuf,
     },
-    /// A file does not match its checksum.
-    #[error("{path} is corrupt (docs/operating/recover.md)")]
+    /// A file does not match its checksum, or the other files.
+    #[error(
+        "{path} is corrupt, missing or outdated: put the original back, or treat the disk as lost \
+         (docs/operating/recover.md)"
+    )]
     Corrupt {
         /// The file.
         path: PathBuf,
     },
-    /// A file cannot be read.
-    #[error("cannot read {path}: {cause}")]
+    /// There is a directory among the trees that fjall has not created.
+    #[error("{path} does not belong to the store: move it out of the data directory")]
+    Stray {
+        /// The directory.
+        path: PathBuf,
+    },
+    /// A file operation has failed.
+    #[error("cannot access {path}: {cause}")]
     Io {
         /// The file.
         path: PathBuf,
@@ -82,9 +91,11 @@ impl LsmError {
         match self {
             LsmError::Fjall { cause, .. } => is_disk_full(cause),
             LsmError::NoSpace { .. } | LsmError::CompactionStalled { .. } => true,
-            LsmError::Corrupt { .. } | LsmError::Io { .. } | LsmError::Undecodable { .. } | LsmError::Entry { .. } => {
-                false
-            }
+            LsmError::Corrupt { .. }
+            | LsmError::Stray { .. }
+            | LsmError::Io { .. }
+            | LsmError::Undecodable { .. }
+            | LsmError::Entry { .. } => false,
         }
     }
 
@@ -142,7 +153,11 @@ pub enum ReadFailure {
 fn is_corruption(cause: &fjall::Error) -> bool {
     match cause {
         fjall::Error::Storage(lsm_tree::Error::Io(cause)) => {
-            matches!(cause.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
+            // Seeking to the trailer of a file that is too short for one is an invalid input.
+            matches!(
+                cause.kind(),
+                io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput
+            )
         }
         cause => matches!(cause, fjall::Error::Storage(_)),
     }
@@ -188,7 +203,7 @@ fn hint(cause: &fjall::Error) -> &'static str {
             " (another version of sloop wrote it: start that version. If none did, a file is corrupt: treat the disk \
              as lost, docs/operating/recover.md)"
         }
-        fjall::Error::Storage(_) => " (a file is corrupt: docs/operating/recover.md)",
+        fjall::Error::Storage(_) => " (a file is corrupt or missing: for what to do, see docs/operating/recover.md)",
         fjall::Error::JournalRecovery(_) | fjall::Error::Unrecoverable | fjall::Error::InvalidVersion(None) => {
             " (a file is corrupt: treat the disk as lost, docs/operating/recover.md)"
         }

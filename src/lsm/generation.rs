@@ -136,12 +136,13 @@ pub fn move_unopenable_trees<E: From<LsmError>>(
     mut destination: impl FnMut() -> Result<PathBuf, E>,
 ) -> Result<bool, E> {
     let mut has_moved = false;
-    for dir in manifest::keyspace_dirs(path)? {
-        match manifest::verify(&dir).and_then(|()| internals::try_open(&dir)) {
-            Err(error) if error.is_corruption() && !internals::is_meta_keyspace(&dir) => {
+    for dir in manifest::check_store(path)? {
+        match manifest::check_tree(path, &dir).and_then(|()| internals::try_open(&dir)) {
+            Err(error) if error.is_corruption() => {
                 let to = destination()?;
                 tracing::error!(%error, moved_to = %to.display(), "cannot open a tree: replacing it with an empty one");
-                fs::rename(&dir, &to).map_err(|cause| LsmError::Io { path: dir, cause })?;
+                let moved = fs::rename(&dir, &to).and_then(|()| manifest::sync(&to.join("..")));
+                moved.map_err(|cause| LsmError::Io { path: dir, cause })?;
                 has_moved = true;
             }
             result => result?,
@@ -166,5 +167,5 @@ pub(super) fn link_files(from: &Path, to: &Path) -> Result<(), LsmError> {
             return Err(failed(cause));
         }
     }
-    fs::File::open(to).and_then(|dir| dir.sync_all()).map_err(failed)
+    manifest::sync(to).map_err(failed)
 }

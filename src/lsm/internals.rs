@@ -28,6 +28,7 @@ use lsm_tree::{
 use super::error::error;
 use super::garbage::Footprint;
 use super::levels::{EMPTY_LEVEL, Levels, Merge};
+use super::options::tree_options;
 use super::writeback::{CHECK_BYTES, Writeback};
 use super::{LsmError, Tree, TreeFile};
 
@@ -240,10 +241,17 @@ impl CompactionFilter for WritebackFilter {
         }
         Ok(Verdict::Keep)
     }
+
+    fn finish(self: Box<Self>) {
+        // A filter cannot fail its merge at this point.
+        if let Some(Err(error)) = self.0.as_ref().map(Writeback::sync_blob_names) {
+            tracing::error!(%error, "cannot sync the directory of a tree's blob files");
+        }
+    }
 }
 
 /// Returns whether `dir` holds fjall's list of keyspaces.
-pub(super) fn is_meta_keyspace(dir: &Path) -> bool {
+fn is_meta_keyspace(dir: &Path) -> bool {
     dir.ends_with(META_KEYSPACE)
 }
 
@@ -259,10 +267,28 @@ pub(super) fn try_open(dir: &Path) -> Result<(), LsmError> {
     open_alone(dir).map(drop)
 }
 
-/// Makes the newly opened database in `path` continue after the sequence numbers in its list of keyspaces, which fjall
-/// ignores. It also reuses their ids, so the deletion of an old keyspace could shadow the creation of a new one.
+/// Returns those of the keyspaces `ids` that are in the list in `dir`, which belongs to a closed database.
+pub(super) fn listed_keyspaces(dir: &Path, ids: &[u64]) -> Result<Vec<u64>, LsmError> {
+    let list = open_alone(dir)?;
+    let mut listed = Vec::new();
+    for id in ids {
+        let name = list.get([&b"n"[..], &id.to_be_bytes()].concat(), SeqNo::MAX);
+        if name.map_err(|cause| error("cannot read", dir, cause.into()))?.is_some() {
+            listed.push(*id);
+        }
+    }
+    Ok(listed)
+}
+
+/// Makes the newly opened database in `path` continue after all stored sequence numbers, or else old entries would
+/// shadow new ones. fjall ignores those in its list of keyspaces, and all of them if its journal is missing.
 pub(super) fn advance_seqno(database: &Database, path: &Path) -> Result<(), LsmError> {
-    let highest = open_alone(&path.join("keyspaces").join(META_KEYSPACE))?.get_highest_seqno();
+    let mut highest = open_alone(&path.join("keyspaces").join(META_KEYSPACE))?.get_highest_seqno();
+    for name in database.list_keyspace_names() {
+        let data =
+            database.keyspace(&name, || tree_options(path)).map_err(|cause| error("cannot open", path, cause))?;
+        highest = highest.max(data.tree.get_highest_seqno());
+    }
     database.supervisor.seqno.fetch_max(highest.map_or(0, |seqno| seqno + 1));
     database.supervisor.snapshot_tracker.set(database.supervisor.seqno.get());
     Ok(())

@@ -107,8 +107,8 @@ impl Lsm {
     /// Fails if a file is corrupt or unreadable (see [`move_unopenable_trees`]), or if another process has the store
     /// open.
     pub fn open(path: &Path, map: TreeMap, cache_bytes: u64, filter_bytes: u64) -> Result<Lsm, LsmError> {
-        for dir in manifest::keyspace_dirs(path)? {
-            manifest::verify(&dir)?;
+        for dir in manifest::check_store(path)? {
+            manifest::check_tree(path, &dir)?;
         }
         let failed = |cause| error("cannot open", path, cause);
         let builder = internals::database_builder(path).cache_size(cache_bytes);

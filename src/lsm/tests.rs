@@ -33,7 +33,7 @@ fn write_keys<'a>(lsm: &Lsm, entries: impl IntoIterator<Item = &'a (Key, Arc<Ver
     lsm.write_flush(&flush_of(entries)).unwrap();
 }
 
-fn write_key(lsm: &Lsm, name: &str) {
+pub(super) fn write_key(lsm: &Lsm, name: &str) {
     let versions = with_value(b"x");
     lsm.write_flush(&flush_at([(PartitionKey::of(ring(), &key(name)), Some(versions))])).unwrap();
 }

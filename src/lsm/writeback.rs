@@ -5,12 +5,13 @@
 //! each sync, so it cannot get ahead of a slow disk.
 
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::{Activity, Tree};
+use super::{Activity, Tree, manifest};
 
 /// Number of unsynced bytes at which a file is synced.
 pub(super) const SYNC_BYTES: u64 = 1024 * 1024;
@@ -53,6 +54,13 @@ impl Writeback {
             self.unchecked_bytes = 0;
             self.sync_grown_files();
         }
+    }
+
+    /// Makes the names of new blob files durable, which lsm-tree omits. Call this after the last entry, and before the
+    /// manifest refers to them.
+    pub(super) fn sync_blob_names(&self) -> io::Result<()> {
+        let [_, (blobs, _)] = &self.dirs;
+        manifest::sync(blobs)
     }
 
     fn sync_grown_files(&mut self) {

@@ -77,7 +77,7 @@ impl ClusterVersion {
     pub const FIFTH: ClusterVersion = ClusterVersion(5);
 
     /// The oldest version at which this build runs.
-    pub const PREVIOUS: ClusterVersion = ClusterVersion::THIRD;
+    pub const PREVIOUS: ClusterVersion = ClusterVersion::FOURTH;
 
     /// The newest version that this build supports.
     pub const LATEST: ClusterVersion = ClusterVersion::FIFTH;
@@ -87,7 +87,7 @@ impl ClusterVersion {
         (ClusterVersion::FIRST..=ClusterVersion::LATEST).contains(&self)
     }
 
-    /// Whether a cluster at the version must be upgraded and finalized with an earlier release first.
+    /// Whether this build cannot run at the version, so that a data directory with it has to be migrated.
     pub fn is_too_old(self) -> bool {
         self < ClusterVersion::PREVIOUS
     }

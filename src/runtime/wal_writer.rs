@@ -16,6 +16,7 @@ use sloop_store::wal::log::WalWrite;
 use sloop_store::wal::segment::{BLOCK, SegmentId, SpareSegment};
 use sloop_wire::types::CoreId;
 
+use crate::data_dir::wal_heads;
 use crate::io::{Backend, OpenMode};
 
 /// The buffer from which new segments are zero-filled. A group commit can wait behind one such write for every log on
@@ -86,12 +87,13 @@ pub(crate) struct WalWriter<B: Backend> {
     backend: B,
     directory: PathBuf,
     open: BTreeMap<SegmentId, B::File>,
+    heads: Option<B::File>,
 }
 
 impl<B: Backend> WalWriter<B> {
     /// Creates a writer for segments in this directory.
     pub(crate) fn new(backend: B, directory: &Path) -> WalWriter<B> {
-        WalWriter { backend, directory: directory.to_owned(), open: BTreeMap::new() }
+        WalWriter { backend, directory: directory.to_owned(), open: BTreeMap::new(), heads: None }
     }
 
     /// Writes a group commit durably (`O_DSYNC`). Each segment is opened on first use and stays open.
@@ -105,6 +107,18 @@ impl<B: Backend> WalWriter<B> {
             Entry::Vacant(entry) => entry.insert(open(&self.backend, &path).await?),
         };
         write_all(&self.backend, file, &path, &write.bytes, write.offset).await
+    }
+
+    /// Copies the header of the segment that `write` has started to the shard's block of the [`wal_heads`] file.
+    ///
+    /// # Errors
+    /// Fails on any I/O error.
+    pub(crate) async fn record_head(&mut self, path: &Path, core: CoreId, write: &WalWrite) -> Result<()> {
+        let file = match self.heads.take() {
+            Some(file) => file,
+            None => open(&self.backend, path).await?,
+        };
+        write_all(&self.backend, self.heads.insert(file), path, &write.bytes[..BLOCK], wal_heads::offset(core)).await
     }
 
     /// Deletes a spare segment, after closing it so that its disk space is freed.

@@ -18,6 +18,7 @@ use sloop_admin_api::cluster::{ClusterStatus, MemberState};
 use sloop_admin_api::health::Goal;
 use sloop_harness::local::{LocalCluster, LocalNode};
 use sloop_harness::process::{NodeProcess, is_clean_exit};
+use sloop_runtime::data_dir::migrate;
 use tokio::process::ChildStderr;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -40,6 +41,9 @@ impl Dev {
         plan.check_ports()?;
         let Plan { cluster, lost_members, token } = plan;
         std::fs::create_dir_all(&cluster.config.dir).map_err(CliError::for_path(&cluster.config.dir))?;
+        for node in &cluster.nodes {
+            migrate(&node.data_dir)?;
+        }
         let next_progress = Instant::now() + PROGRESS_INTERVAL;
         block_on(
             DevCluster { cluster, token, log_forwarders: JoinSet::new(), is_stopping: Arc::default(), next_progress }

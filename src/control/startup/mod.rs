@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sloop_replication::codec::auth::Secret;
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::membership::{ClusterState, LastBoot, MemberRecord, MemberTable, NodeRejection, PersistedState};
 use sloop_replication::ring::ReplicationConfig;
 use sloop_runtime::data_dir::cluster_file;
@@ -78,7 +79,7 @@ pub struct StartupConfig {
 pub struct StartupPlan {
     /// The IDs with which to initialize the data directory if it is empty.
     pub data_dir_ids: NewIdentity,
-    /// The node's membership state, as it is in the `cluster` file.
+    /// The node's membership state, as it is in the `cluster` file, but migrated if the node is its cluster's only one.
     pub state: PersistedState,
 }
 
@@ -127,6 +128,13 @@ pub enum StartupError {
          force_new_cluster, or stop all nodes first"
     )]
     ClusterIsRunning,
+    #[error(
+        "{path} is at cluster version {version}, but this release needs {} or later: stop all nodes, run `sloop \
+         migrate --data-dir {path}` on each, and start them. To avoid downtime, go back, and upgrade and finalize one \
+         release at a time (docs/operating/upgrade.md)",
+        ClusterVersion::PREVIOUS
+    )]
+    NotMigrated { path: PathBuf, version: ClusterVersion },
     /// A thread or socket could not be created.
     #[error("cannot wait for other nodes: {0}")]
     Io(#[from] io::Error),
@@ -175,7 +183,7 @@ pub async fn plan(
             outcome.map(|_| state)?
         }
     };
-    Ok((StartupPlan::new(state), resolver))
+    Ok((StartupPlan::new(state.migrated()), resolver))
 }
 
 /// Records in a data directory that the members have rejected its `state`.
@@ -247,7 +255,8 @@ pub fn stored_node_name(data_dir: &Path) -> Result<Option<String>, DataDirError>
     Ok(state.and_then(|state| Some(state.members.get(state.me)?.name.to_string())))
 }
 
-/// Checks that the data directory belongs to this node, and that `bootstrap` is only set for a single-node cluster.
+/// Checks that the data directory belongs to this node. Only a single-node cluster may set `bootstrap`, or start
+/// without a migration.
 fn check_data_dir(
     config: &StartupConfig,
     state: &PersistedState,
@@ -265,6 +274,11 @@ fn check_data_dir(
     let nodes = state.members.iter().filter(|member| !member.is_removed()).count();
     if config.bootstrap && nodes > 1 {
         return Err(StartupError::NotStandalone { nodes });
+    }
+    // The header of the file would not do, because it rises before all members have accepted an upgrade.
+    let version = state.members.version();
+    if version.is_too_old() && nodes > 1 {
+        return Err(StartupError::NotMigrated { path: path(), version });
     }
     let is_mismatched = |identity: &NodeIdentity| {
         let ours = (identity.cluster, identity.data_dir_id, identity.partitions);

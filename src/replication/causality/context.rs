@@ -31,7 +31,7 @@ use super::{CausalHistory, DotRange, OperationHash, Removals, ReplacedRetry, Ver
 use crate::limits::MAX_REPLACED_OPERATIONS;
 
 const FORMAT: u8 = 1;
-/// The format of a token with awaited dots, which needs cluster version 4.
+/// The format of a token with awaited dots.
 const FORMAT_WITH_AWAITED: u8 = 2;
 /// The formats of a token with [`Removals`], and of one in which they did not fit. Both need cluster version 5.
 const FORMAT_WITH_REMOVALS: u8 = 3;

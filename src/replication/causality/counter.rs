@@ -80,10 +80,10 @@ impl Counter {
         &mut self.0[index].1
     }
 
-    /// Adds to the newest entry of the dot's actor, or else to a new entry with this `start`.
-    pub(super) fn add(&mut self, dot: Dot, start: u64, amount: i64) {
+    /// Adds to the newest entry of the dot's actor, or else to a new one.
+    pub(super) fn add(&mut self, dot: Dot, amount: i64) {
         let newest = self.0.iter().map(|(id, _)| *id).rfind(|id| id.actor == dot.actor);
-        let entry = self.entry(newest.unwrap_or(EntryId { actor: dot.actor, start }));
+        let entry = self.entry(newest.unwrap_or(EntryId { actor: dot.actor, start: dot.counter }));
         *entry = Entry { clock: dot.counter, sum: entry.sum.wrapping_add(amount) };
     }
 

@@ -52,6 +52,8 @@ fn parse(text: &str) -> Patch {
             patch.changes.push((name.into(), FieldChange::Remove));
         } else if let Some(time) = word.strip_prefix("until:") {
             patch.options.expiry = Some(Expiry::At(WallTime(time.parse().unwrap())));
+        } else if word == "per-field" {
+            patch.ttl = PatchTtl::PerField;
         } else {
             assert_eq!(word, "forever");
             patch.ttl = PatchTtl::Clear;
@@ -251,10 +253,9 @@ fn value_of_a_put_keeps_its_own_ttl_and_goes_once_it_has_expired() {
 }
 
 #[test]
-fn ttl_applies_per_field_before_version_4() {
+fn restored_ttl_applies_per_field() {
     let [mut a] = replicas();
-    a.patch_with(10, "a=1 n+1 m+1 until:50", |patch| patch.environment.version = ClusterVersion::THIRD);
-    a.patch_with(11, "-m", |patch| patch.environment.version = ClusterVersion::THIRD);
+    a.patch(10, "a=1 n+1 until:50 per-field");
     assert!(a.versions.as_slice().iter().all(|version| version.marker().is_none()));
     a.patch(20, "b=1 n+1 until:100");
     assert_eq!([a.get(49), a.get(50), a.get(100)], ["a=1 b=1 n=2", "b=1 n=2", ""]);
@@ -367,7 +368,7 @@ fn write_that_finds_a_counter_removed_does_not_override_a_concurrent_remove() {
 #[test]
 fn longer_ttl_of_a_field_does_not_delay_the_collection_of_its_key() {
     let [mut a] = replicas();
-    a.patch_with(10, "apples=2 until:900", |write| write.environment.version = ClusterVersion::THIRD);
+    a.patch(10, "apples=2 until:900 per-field");
     a.patch(20, "until:50");
     assert_eq!(a.deletion(), Some((GcQueue::ExpiringFields, 50)));
 }

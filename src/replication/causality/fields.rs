@@ -31,7 +31,7 @@ pub struct PatchWrite<'a> {
     pub write: Write,
     /// The timestamps of the versions that are later than the patch, which a set or remove keeps.
     pub later: Range<WallTime>,
-    /// Before cluster version 4, a TTL applies to each field that the patch sets, and a removed counter leaves nothing.
+    /// The cluster version, and what has expired or may be collected.
     pub environment: WriteEnvironment<'a>,
 }
 
@@ -84,11 +84,8 @@ impl<'a> PatchWrite<'a> {
     /// Returns the end of the key's new lifetime, if the patch changes it.
     fn ttl_end(&self) -> Option<WallTime> {
         match self.patch.ttl {
-            // A peer may forward such a patch just before this node learns of the new version.
-            PatchTtl::Key if self.environment.version >= ClusterVersion::FOURTH || self.patch.needs_key_ttl() => {
-                self.write.expires_at
-            }
-            PatchTtl::Key | PatchTtl::PerField => None,
+            PatchTtl::Key => self.write.expires_at,
+            PatchTtl::PerField => None,
             PatchTtl::Clear => Some(KeyTtl::NEVER),
         }
     }
@@ -161,9 +158,7 @@ impl VersionSet {
             // If clocks are wrong, what the patch keeps may be earlier after all.
             write.replicas_read = 0;
         }
-        if cluster_version >= ClusterVersion::FOURTH {
-            versions.extend(resets::reset_all(scan.removed.iter().copied(), written_at, written_at)?);
-        }
+        versions.extend(resets::reset_all(scan.removed.iter().copied(), written_at, written_at)?);
         if let Some(until) = ttl_end {
             let since = self.alive_since(&scan.expiries, expired_by).min(written_at);
             let marker = Marker::KeyTtl(KeyTtl { since, until });
@@ -379,10 +374,7 @@ impl<'a> Target<'a> {
             FieldChange::SetCount(count) if has_sums => {
                 return Ok((Value::default(), Some(new_sum(Sum::BASE, count.into()))));
             }
-            FieldChange::Add(amount) => {
-                let start = if cluster_version >= ClusterVersion::FOURTH { dot.counter } else { 0 };
-                self.counter.add(dot, start, amount);
-            }
+            FieldChange::Add(amount) => self.counter.add(dot, amount),
             FieldChange::SetCount(count) => self.counter.set_count(self.written_at, count),
             FieldChange::Remove => unreachable!("a remove creates no value"),
         }

@@ -27,7 +27,7 @@ impl VersionSet {
         write: Write,
         environment: &WriteEnvironment,
     ) -> Result<(Dot, CreatedVersion), VersionLimit> {
-        if !self.has_old_counters() || environment.version < ClusterVersion::FOURTH {
+        if !self.has_old_counters() {
             return Ok((first, self.create(first, write)?));
         }
         let is_replaced = |version: &&Version| match &write.supersedes {

@@ -17,7 +17,6 @@ use sloop_wire::types::{Key, NodeId};
 
 use super::context::{Progress, RequestContext};
 use crate::changes::{ChangeCursor, LogPage, LogPosition, LogQuery, MemberPosition, ReadState};
-use crate::ids::ClusterVersion;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult};
 use crate::quorum::Quorums;
 use crate::ring::{Standing, View};
@@ -45,9 +44,6 @@ impl PendingChanges {
         let view = &*state.view;
         if view.epoch == 0 {
             return Err(ServerError::QuorumNotMet { needed: 1, got: 0 });
-        }
-        if view.version < ClusterVersion::FOURTH {
-            return Err(ServerError::NotFinalized { needed: ClusterVersion::FOURTH.0, active: view.version.0 });
         }
         let mut cursor = if is_first_page(&request) {
             new_cursor(view)

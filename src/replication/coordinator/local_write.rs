@@ -18,7 +18,7 @@ use crate::causality::{
     AppliedPatch, Context, CreatedVersion, PatchWrite, Replaced, Replacement, Version, VersionSet, Write,
     WriteEnvironment,
 };
-use crate::ids::{ClusterVersion, Lsn};
+use crate::ids::Lsn;
 use crate::io::Mutation;
 use crate::state::ShardState;
 
@@ -126,12 +126,7 @@ impl LocalWrite {
         let expires_at = expires_at.or(versions.fields_expire_at(state.cluster_time()));
         spec.replicas_read = replicas_read;
         // The client has not seen the other fields, so a write with this context must not replace them.
-        let context = if state.view.version >= ClusterVersion::FOURTH {
-            Context::for_patch([receipt])
-        } else {
-            versions.partial_context(|version| version.dot == receipt)
-        };
-        let context = context.encode(state.context_key, &spec.key);
+        let context = Context::for_patch([receipt]).encode(state.context_key, &spec.key);
         let created = CreatedVersion { versions, delta: None, superseded: DotList::default() };
         let mut write = LocalWrite::append(state, spec, stored, receipt, created, context);
         write.result = WriteResult { expires_at, incomplete, ..write.result };

@@ -21,7 +21,6 @@ use super::responses::Responses;
 use super::timestamp::{protected_range, timestamp};
 use super::write_spec::WriteSpec;
 use crate::causality::{Context, ContextKey, Operation, Replacement, Supersedes, Version, VersionSet, Write};
-use crate::ids::ClusterVersion;
 use crate::io::Cached;
 use crate::io::arrival::SentAt;
 use crate::io::store::LocalStore;
@@ -288,13 +287,12 @@ impl PendingWrite {
         };
         let replicas_read = self.is_blind().then(|| duplicates.clone().map(Version::replicas_read).fold(0, u8::max));
         let dots = duplicates.map(|duplicate| duplicate.dot);
-        let can_await = state.view.version >= ClusterVersion::FOURTH;
-        let mut context = if self.is_patch() && can_await {
+        let mut context = if self.is_patch() {
             Context::for_patch(dots)
         } else {
             context.for_deduplicated_retry(hash, logical_time, dots)
         };
-        if version.is_none() && can_await {
+        if version.is_none() {
             context = context.awaiting_replaced_dots(newest);
         }
         let result = WriteResult {

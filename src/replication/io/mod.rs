@@ -51,6 +51,8 @@ pub enum Input {
     Scanned { scan: ScanId, page: ScanResult },
     /// The result of [`Effect::ReadChangeLog`], which is `None` if the node keeps no change log.
     ChangeLogRead { id: ScanId, page: Option<Box<LogPage>> },
+    /// The result of [`Effect::ReadChangeLog`] after an I/O error.
+    ChangeLogUnreadable { id: ScanId },
     /// The result of [`Effect::ReadQueue`].
     QueueRead { partition: Partition, page: Result<QueuePage, Unreadable> },
     /// A peer's request. The shard answers with exactly one [`Effect::PeerResponse`], no later than the first tick

@@ -75,6 +75,16 @@ impl PersistedState {
         PersistedState { cluster, members, ..self.clone() }
     }
 
+    /// Returns this state at a cluster version at which this build runs. No member may still run at an older one.
+    #[must_use]
+    pub fn migrated(mut self) -> PersistedState {
+        self.members.version = self.members.version.max(ClusterVersion::PREVIOUS);
+        if let Some(own) = self.members.get_mut(self.me) {
+            own.min_version = own.min_version.max(ClusterVersion::PREVIOUS);
+        }
+        self
+    }
+
     /// Records that this is an old image, so that it stays out of its cluster even if no member can be asked.
     pub fn mark_rolled_back(&mut self) {
         if let Some(own) = self.members.get_mut(self.me) {
@@ -140,9 +150,6 @@ pub fn admit(
     mut boot: BootInfo,
     state: ClusterState,
 ) -> Result<PersistedState, NodeRejection> {
-    if state.members.version.is_too_old() {
-        return Err(NodeRejection::ClusterTooOld { version: state.members.version });
-    }
     upgrade::check_supported(state.members.version, boot.max_version)?;
     upgrade::check_supported(upgrade::proposed(&state.members), boot.max_version)?;
     let me = NodeId::from_name(name);

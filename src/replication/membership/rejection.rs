@@ -84,8 +84,9 @@ pub enum NodeRejection {
     )]
     UnsupportedVersion { version: ClusterVersion, supported: ClusterVersion },
     #[error(
-        "the other nodes run at cluster version {version}, but this release needs {} or later: upgrade them one \
-         release at a time, and run `sloop cluster finalize-upgrade` after each (docs/operating/upgrade.md)",
+        "the other nodes run at cluster version {version}, but this release needs {} or later: stop all nodes, and \
+         run `sloop migrate --data-dir DIR` on each, or upgrade and finalize one release at a time \
+         (docs/operating/upgrade.md)",
         ClusterVersion::PREVIOUS
     )]
     ClusterTooOld { version: ClusterVersion },

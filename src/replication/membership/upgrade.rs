@@ -43,5 +43,8 @@ pub(super) fn accepted_by_all(members: &MemberTable) -> ClusterVersion {
 
 /// Checks that a binary that supports versions up to `supported` may enter a cluster that needs `version`.
 pub(super) fn check_supported(version: ClusterVersion, supported: ClusterVersion) -> Result<(), NodeRejection> {
+    if version.is_too_old() {
+        return Err(NodeRejection::ClusterTooOld { version });
+    }
     if version <= supported { Ok(()) } else { Err(NodeRejection::UnsupportedVersion { version, supported }) }
 }

@@ -68,8 +68,7 @@ pub enum PeerRequest {
     /// If `target` is the receiver itself, asks whether it has hints for any node. Before cluster version 5, it may
     /// deny that although it has.
     CountHints { partition: Partition, target: NodeId },
-    /// Read the node's change log, through the shard of this partition. Answered by [`PeerResponse::Changes`]. Needs
-    /// cluster version 4.
+    /// Read the node's change log, through the shard of this partition. Answered by [`PeerResponse::Changes`].
     Changes(Partition, Box<LogQuery>),
 }
 

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use sloop_hedging::peers::Health;
-use sloop_wire::message::{OperationNumber, PatchTtl, Refusal, Request, ServerError};
+use sloop_wire::message::{OperationNumber, Refusal, Request};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 
@@ -57,7 +57,7 @@ use super::state::key_queues::KeyVersions;
 use super::state::pending_responses::{PendingResponse, ReplicaRequest};
 use super::state::rpc::PendingRpc;
 use crate::changes::LogPage;
-use crate::ids::{ClusterVersion, LoadId, Lsn, RequestId, ScanId};
+use crate::ids::{LoadId, Lsn, RequestId, ScanId};
 use crate::io::arrival::Arrival;
 use crate::io::stats::Stats;
 use crate::io::store::{AdmissionError, LocalStore};
@@ -168,6 +168,9 @@ impl Shard {
             Input::Loaded { load, result } => self.on_loaded(load, result),
             Input::Scanned { scan, page } => self.on_scanned(scan, page),
             Input::ChangeLogRead { id, page } => self.on_change_log_read(id, page),
+            Input::ChangeLogUnreadable { id } => {
+                self.answer_log_read(id, PeerResponse::Rejected(Rejection::Unreadable))
+            }
             Input::QueueRead { partition, page } => gc.on_queue_read(state, partition, page),
             Input::Synced { through } => {
                 self.on_synced(through);
@@ -424,19 +427,8 @@ impl Shard {
     /// Starts a client's request, unless the store or the shard has no room for it. A write that the store rejects for
     /// another reason goes to another replica.
     #[inline]
-    fn on_request(&mut self, reply_to: ReplyTo, mut request: Request, store: &mut impl LocalStore) {
+    fn on_request(&mut self, reply_to: ReplyTo, request: Request, store: &mut impl LocalStore) {
         let Shard { state, coordinator, paxos, .. } = self;
-        if let Request::Patch(patch) = &mut request
-            && state.view.version < ClusterVersion::FOURTH
-        {
-            if patch.needs_key_ttl() {
-                let error =
-                    ServerError::NotFinalized { needed: ClusterVersion::FOURTH.0, active: state.view.version.0 };
-                return state.reply(reply_to.requester, Err(error));
-            }
-            // Every TTL still applies per field, and older nodes could not decode the flag.
-            patch.ttl = PatchTtl::Key;
-        }
         let key = linearizable_key(&request);
         let mut store_error = None;
         if request.is_write() {
@@ -759,12 +751,17 @@ impl Shard {
 
     /// Routes a page of the change log to its continuation.
     fn on_change_log_read(&mut self, id: ScanId, page: Option<Box<LogPage>>) {
-        let Shard { state, coordinator, .. } = self;
-        let me = state.view.me;
-        let response = match state.view.record(me) {
+        let view = &self.state.view;
+        let response = match view.record(view.me) {
             Some(record) => PeerResponse::Changes { generation: record.generation, page },
             None => PeerResponse::Rejected(Rejection::NoData),
         };
+        self.answer_log_read(id, response);
+    }
+
+    fn answer_log_read(&mut self, id: ScanId, response: PeerResponse) {
+        let Shard { state, coordinator, .. } = self;
+        let me = state.view.me;
         match state.store_reads.on_log_read(id) {
             LogReader::Coordinator(requester) => {
                 coordinator.on_response(state, requester, RequestRpc::Changes, me, Ok(response))

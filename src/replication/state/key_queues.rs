@@ -19,7 +19,7 @@ use crate::causality::deletion::Deletion;
 use crate::causality::entries::EncodedEntry;
 use crate::causality::{Operation, Replacement, Version, VersionSet};
 use crate::collections::table::Table;
-use crate::ids::{ClusterVersion, LoadId, Lsn};
+use crate::ids::{LoadId, Lsn};
 use crate::io::ingest::{Ingest, Run};
 use crate::io::{Append, Cached, Effect, LoadMode, Mutation};
 use crate::limits::MIN_LARGE_SET_BYTES;
@@ -305,7 +305,7 @@ impl ShardState {
             && replaced.iter().all(|r| incoming.as_slice().iter().any(|by| by.replaced().contains(&r.operation)));
         // `Append::needs_earlier_records` compares the pointers, so any other result needs its own `Arc`.
         let merged = if is_self_contained { Arc::clone(&incoming) } else { Arc::new(Arc::unwrap_or_clone(merged)) };
-        let is_transfer = (is_first_copy || is_known) && self.marks_transfers();
+        let is_transfer = is_first_copy || is_known;
         let mutation = Mutation::Merge { merged: Arc::clone(&merged), incoming, replaced, leaf_delta, is_transfer };
         let lsn = self.append_versions(key.clone(), Some(Arc::clone(&merged)), mutation);
         (Some(merged), lsn)
@@ -495,13 +495,7 @@ impl ShardState {
     /// Appends the [`Mutation::Remove`] of a key.
     pub(crate) fn append_drop(&mut self, key: Key, leaf_delta: LeafDelta) -> Lsn {
         let is_replica = self.view.is_write_replica(self.view.me, self.ring.partition(&key));
-        let is_transfer = !is_replica && self.marks_transfers();
-        self.append_versions(key, None, Mutation::Remove { leaf_delta, is_transfer })
-    }
-
-    /// Returns whether the WAL may mark a record as a transfer.
-    fn marks_transfers(&self) -> bool {
-        self.view.version >= ClusterVersion::FOURTH
+        self.append_versions(key, None, Mutation::Remove { leaf_delta, is_transfer: !is_replica })
     }
 
     /// Appends a mutation that leaves the key's versions unchanged, such as a hint.

@@ -20,17 +20,10 @@ const FILE: &str = "cluster";
 /// Reads the persisted membership state. Returns `None` if the node has never written it.
 ///
 /// # Errors
-/// Fails if the file is unreadable, corrupt or in an unsupported format, or if its cluster version is too old.
+/// Fails if the file is unreadable, corrupt or in an unsupported format.
 pub fn read(dir: &Path) -> Result<Option<PersistedState>, DataDirError> {
     let path = dir.join(FILE);
-    let Some(bytes) = read_optional(&path)? else { return Ok(None) };
-    let state = envelope::decode(MAGIC, &path, &bytes, get_persisted_state)?;
-    // The header would not do, because it rises before all members have accepted the upgrade.
-    let version = state.members.version();
-    if version.is_too_old() {
-        return Err(DataDirError::TooOld { path: dir.to_owned(), version });
-    }
-    Ok(Some(state))
+    read_optional(&path)?.map(|bytes| envelope::decode(MAGIC, &path, &bytes, get_persisted_state)).transpose()
 }
 
 /// Writes the membership state atomically and fsyncs it.

@@ -20,7 +20,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::{DecodeError, Reader};
 
 use super::envelope::{self, read_optional};
-use super::{DataDirError, io_error, write_atomically};
+use super::{DataDirError, io_error, sync_parents, write_atomically};
 use crate::entropy;
 
 const MAGIC: &[u8; 8] = b"SLOOPDMG";
@@ -102,7 +102,8 @@ pub fn kept_trees(dir: &Path) -> Option<PathBuf> {
 /// Returns [`DataDirError::Io`] if the directory cannot be created.
 pub fn new_kept_tree_path(dir: &Path) -> Result<PathBuf, DataDirError> {
     let kept = dir.join(KEPT_DIR);
-    fs::create_dir_all(&kept).map_err(|cause| io_error("cannot create", &kept, cause))?;
+    let created = fs::create_dir_all(&kept).and_then(|()| sync_parents(&kept));
+    created.map_err(|cause| io_error("cannot create", &kept, cause))?;
     Ok(kept.join(format!("{:016x}", entropy::random_u64())))
 }
 

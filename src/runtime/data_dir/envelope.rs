@@ -32,7 +32,7 @@ pub(super) fn decode<T>(
     get_body: impl FnOnce(&mut Reader) -> Result<T, DecodeError>,
 ) -> Result<T, DataDirError> {
     let corrupt = |reason: &str| DataDirError::Corrupt { path: path.to_owned(), reason: reason.to_owned() };
-    let (version, rest) = split_header(magic, bytes).ok_or_else(|| corrupt("it was not written by sloop"))?;
+    let (version, rest) = split_header(magic, bytes).ok_or_else(|| corrupt("it has no valid header"))?;
     let (body, checksum) = rest.split_last_chunk::<4>().ok_or_else(|| corrupt("it is truncated"))?;
     if crc32c::crc32c(&bytes[..bytes.len() - checksum.len()]) != u32::from_le_bytes(*checksum) {
         return Err(corrupt("its checksum does not match"));

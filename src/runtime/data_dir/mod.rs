@@ -4,6 +4,7 @@
 //! lock      held while the node runs; taken at startup before anything else is read
 //! node      the node's identity (`node_file.rs`); replaced atomically, by rename
 //! wal/      the segments of the write-ahead logs
+//! wal-heads the header of the newest segment of each log (`wal_heads.rs`)
 //! lsm/      the LSM trees (fjall)
 //! cluster   the member table and the layouts (`cluster_file.rs`); replaced like `node`
 //! ballast   disk space reserved for recovery (`lsm/space.rs`)
@@ -15,7 +16,9 @@
 mod envelope;
 pub mod cluster_file;
 pub mod corruption;
+mod migration;
 mod node_file;
+pub(crate) mod wal_heads;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -29,6 +32,7 @@ use sloop_replication::ids::ClusterVersion;
 use sloop_store::TreeMap;
 use sloop_wire::types::{ActorId, ClusterId};
 
+pub use self::migration::migrate;
 pub use self::node_file::{NodeIdentity, ShutdownState};
 
 /// The reason why a data directory cannot be used. Its contents are unchanged.
@@ -72,21 +76,10 @@ pub enum DataDirError {
         /// The cluster version that the file requires.
         version: u32,
     },
-    /// The directory is from before the previous release, or the upgrade to that release was never finalized.
-    #[error(
-        "{path} is at cluster version {version}, but this release needs {} or later: upgrade one release at a time, \
-         and run `sloop cluster finalize-upgrade` after each, or restore a backup into a new cluster \
-         (docs/operating/upgrade.md)",
-        ClusterVersion::PREVIOUS
-    )]
-    TooOld {
-        /// The directory.
-        path: PathBuf,
-        /// The version of its cluster.
-        version: ClusterVersion,
-    },
     /// The file is corrupt.
-    #[error("{path} is corrupt ({reason}): treat the disk as lost (docs/operating/recover.md)")]
+    #[error(
+        "{path} is corrupt ({reason}): put the original back, or treat the disk as lost (docs/operating/recover.md)"
+    )]
     Corrupt {
         /// The file.
         path: PathBuf,
@@ -139,6 +132,7 @@ const FIRST_BOOT_FILES: &[&str] = &[
     "cluster",
     "cluster.tmp",
     "ballast",
+    "wal-heads",
     "lost+found",
 ];
 
@@ -212,7 +206,7 @@ impl DataDir {
         // glommio cannot open relative paths.
         let path = &fs::canonicalize(path).map_err(|cause| io_error("cannot stat", path, cause))?;
         // A directory with unrelated files is left untouched: not even a lock file is created.
-        if !path.join("node").exists() && !has_only_first_boot_files(path)? {
+        if !path.join("node").exists() && !path.join("cluster").exists() && !has_only_first_boot_files(path)? {
             let reason = "it contains other files".to_owned();
             return Err(DataDirError::Foreign { path: path.to_owned(), reason });
         }
@@ -244,12 +238,13 @@ impl DataDir {
     /// exists.
     ///
     /// # Errors
-    /// Returns [`DataDirError::Io`] if the marker cannot be written.
+    /// Returns [`DataDirError::Io`] if the marker cannot be written, or the path to it cannot be made durable.
     pub fn mark_first_boot(&mut self, cores: u16) -> Result<(), DataDirError> {
         if self.path.join("node").exists() {
             return Ok(());
         }
         self.identity.trees = TreeMap::count_for(cores);
+        sync_parents(&self.path).map_err(|cause| io_error("cannot sync the parents of", &self.path, cause))?;
         write_atomically(&self.path.join(FIRST_BOOT_MARKER), b"")
     }
 
@@ -275,6 +270,11 @@ impl DataDir {
     /// Returns the directory of the WAL segments.
     pub fn wal_dir(&self) -> PathBuf {
         self.path.join("wal")
+    }
+
+    /// Returns the path of the file that says which WAL segments are the newest.
+    pub fn wal_heads_path(&self) -> PathBuf {
+        self.path.join("wal-heads")
     }
 
     /// Returns the directory of the LSM tree.
@@ -326,6 +326,25 @@ pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), DataDirE
         File::open(dir)?.sync_all()
     };
     write().map_err(|cause| io_error("cannot write", path, cause))
+}
+
+/// Makes the path to a new directory durable, whoever has created it, by fsyncing its ancestors on the same file
+/// system. Skips those that this user may not read.
+///
+/// # Errors
+/// Fails if the directory does not exist, or on an I/O error.
+pub fn sync_parents(dir: &Path) -> io::Result<()> {
+    let device = fs::metadata(dir)?.dev();
+    for parent in fs::canonicalize(dir)?.ancestors().skip(1) {
+        if fs::metadata(parent)?.dev() != device {
+            break;
+        }
+        match File::open(parent) {
+            Err(cause) if cause.kind() == io::ErrorKind::PermissionDenied => {}
+            parent => parent?.sync_all()?,
+        }
+    }
+    Ok(())
 }
 
 fn lock(path: &Path) -> Result<DirectoryLock, DataDirError> {

@@ -111,7 +111,7 @@ fn put_identity(out: &mut BytesMut, identity: &NodeIdentity) {
 }
 
 pub(super) fn decode(path: &Path, bytes: &[u8]) -> Result<NodeIdentity, DataDirError> {
-    if envelope::split_header(MAGIC, bytes).is_none() {
+    if !bytes.is_empty() && envelope::split_header(MAGIC, bytes).is_none() {
         let reason = "its file \"node\" was not written by sloop".to_owned();
         return Err(DataDirError::Foreign { path: path.to_owned(), reason });
     }

@@ -18,6 +18,7 @@ use sloop_store::changes::{ChangeLog, CommitKeys, SegmentFiles};
 use sloop_wire::timeouts::HUNG_DISK_TIMEOUT;
 
 use crate::clock::Clock;
+use crate::log_limit::LogLimit;
 
 /// Interval at which the thread writes the queued commits, and trims the log.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
@@ -77,6 +78,9 @@ impl SegmentFiles for ChangeDir {
     }
 
     fn read(&mut self, name: SegmentName, offset: u64, max_bytes: usize) -> Result<Vec<u8>, String> {
+        if self.with_path("read", name, Path::try_exists) == Ok(false) {
+            return Ok(Vec::new());
+        }
         self.with_file("read", name, |mut file| {
             let mut bytes = Vec::with_capacity(max_bytes.min(file.metadata()?.len() as usize));
             file.seek(SeekFrom::Start(offset))?;
@@ -136,7 +140,7 @@ pub struct ChangeLogStats {
 }
 
 enum Job {
-    Read(LogQuery, Box<dyn FnOnce(LogPage) + Send>),
+    Read(LogQuery, Box<dyn FnOnce(Option<LogPage>) + Send>),
     /// A sync has been queued.
     Wake,
     Stop,
@@ -194,8 +198,8 @@ impl ChangeLogHandle {
         let _ = self.commits.send(commit);
     }
 
-    /// Reads the log, and calls `on_page` on its thread.
-    pub fn read(&self, query: LogQuery, on_page: impl FnOnce(LogPage) + Send + 'static) {
+    /// Reads the log, and calls `on_page` on its thread, with `None` after an I/O error.
+    pub fn read(&self, query: LogQuery, on_page: impl FnOnce(Option<LogPage>) + Send + 'static) {
         let _ = self.jobs.send(Job::Read(query, Box::new(on_page)));
     }
 
@@ -237,6 +241,7 @@ struct Writer {
 impl Writer {
     fn run(mut self, syncs: &flume::Receiver<flume::Sender<()>>, jobs: &flume::Receiver<Job>) {
         let mut maintain_at = self.clock.instant();
+        let mut read_errors = LogLimit::per_minute(1);
         loop {
             let job = jobs.recv_timeout(maintain_at.since(self.clock.instant()));
             let flushes = syncs.drain();
@@ -248,7 +253,15 @@ impl Writer {
             }
             self.shared.is_hung.store(false, Relaxed);
             match job {
-                Ok(Job::Read(query, on_page)) => on_page(self.log.read(&query)),
+                Ok(Job::Read(query, on_page)) => {
+                    let page = self.log.read(&query);
+                    if let Err(reason) = &page
+                        && read_errors.admit(()).is_some()
+                    {
+                        tracing::warn!(%reason, "cannot read the change log: consumers continue with other nodes");
+                    }
+                    on_page(page.ok());
+                }
                 Ok(Job::Stop) | Err(flume::RecvTimeoutError::Disconnected) => return self.log.sync(),
                 Ok(Job::Wake) | Err(flume::RecvTimeoutError::Timeout) => {}
             }

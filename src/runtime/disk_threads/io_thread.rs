@@ -62,8 +62,8 @@ pub enum IoCompletion {
     Fetched { fetched: Vec<Fetched>, elapsed: Duration },
     /// A page of keys.
     Scanned { id: ScanId, page: Result<ScanPage, Unreadable> },
-    /// A page of the change log.
-    ChangeLogRead { id: ScanId, page: Box<LogPage> },
+    /// A page of the change log, or `None` after an I/O error.
+    ChangeLogRead { id: ScanId, page: Option<Box<LogPage>> },
     /// A page of a garbage collection queue.
     QueueRead { partition: Partition, page: Result<QueuePage, Unreadable> },
     /// A flush has completed.

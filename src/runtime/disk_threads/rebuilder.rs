@@ -340,11 +340,12 @@ impl Rebuilder {
             return Err(RebuildError::Blocked(lost));
         }
         if !missing.is_empty() {
-            rebuild.keep_files(&new_kept_tree_path(&self.data_dir)?)?;
             let mut corruption = self.corruption.clone();
             corruption.missing.extend(&missing);
             corruption.lost.extend(&lost);
+            // In this order, kept files without a record of their partitions show that the record was lost.
             corruption.write(&self.data_dir)?;
+            rebuild.keep_files(&new_kept_tree_path(&self.data_dir)?)?;
             self.corruption = corruption;
         }
         rebuild.finish()?;

@@ -140,15 +140,28 @@ pub enum Mismatch {
          old"
     )]
     StaleLsm { segment: SegmentId, start: u64, known: u64 },
+    /// The `node` or `cluster` file records an earlier boot than one that has stored data.
+    #[error("the file \"{file}\" is old: it is from start {known}, but start {start} has written to the store")]
+    StaleFile { file: &'static str, start: u64, known: u64 },
+    /// Corrupt trees were kept, but no partition is known to have lost keys.
+    #[error(
+        "the file \"damage\" is missing or old: it does not say which partitions have lost the keys in lsm-damaged. If \
+         they were restored, delete that directory"
+    )]
+    UnrecordedDamage,
     /// A segment is shorter than the size it was preallocated with.
     #[error("wal/{segment} is truncated: it has {bytes} of {stated} bytes")]
     TruncatedSegment { segment: SegmentId, bytes: u64, stated: u64 },
     /// A WAL ends before the position that was recorded at the last clean shutdown.
     #[error(
-        "log of {log} ends at record {}, but it had reached record {} at shutdown: a WAL segment is missing or empty",
+        "log of {log} ends at record {}, but it had reached record {} at shutdown: a WAL segment is missing, empty or \
+         old",
         .found.0, .last.0
     )]
     TruncatedLog { log: LogId, found: Lsn, last: Lsn },
+    /// The newest segment of a WAL is gone.
+    #[error("log of {log} lacks its end: the newest segment in wal is missing, corrupt or old")]
+    MissingHead { log: LogId },
     /// There are no WAL segments, although a node that has ever booted keeps at least one.
     #[error("the log is missing: wal has no segments")]
     MissingLog,

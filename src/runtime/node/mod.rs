@@ -245,6 +245,7 @@ impl Node {
                 parts,
                 inbox,
                 wal_dir: wal_dir.clone(),
+                wal_heads: node.data_dir.wal_heads_path(),
                 disk_delay: config.disk_delay.clone(),
                 last_segment: Arc::clone(&segment_counter),
                 heartbeats: Arc::clone(&node.heartbeats),

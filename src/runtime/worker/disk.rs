@@ -102,7 +102,8 @@ impl Worker {
                 }
             }
             IoCompletion::Scanned { id, page } => self.feed_shard(Input::Scanned { scan: id, page }),
-            IoCompletion::ChangeLogRead { id, page } => self.feed_shard(Input::ChangeLogRead { id, page: Some(page) }),
+            IoCompletion::ChangeLogRead { id, page: None } => self.feed_shard(Input::ChangeLogUnreadable { id }),
+            IoCompletion::ChangeLogRead { id, page } => self.feed_shard(Input::ChangeLogRead { id, page }),
             IoCompletion::QueueRead { partition, page } => self.feed_shard(Input::QueueRead { partition, page }),
             IoCompletion::Flushed { outcome, elapsed } => self.on_flushed(outcome, elapsed),
         }
@@ -178,7 +179,8 @@ impl Worker {
         let inbox = self.parts.inboxes[self.parts.id.index()].clone();
         log.read(query, move |page| {
             // If the worker has exited, nobody needs the result.
-            let _ = inbox.send(WorkerMessage::IoCompleted(IoCompletion::ChangeLogRead { id, page: Box::new(page) }));
+            let _ =
+                inbox.send(WorkerMessage::IoCompleted(IoCompletion::ChangeLogRead { id, page: page.map(Box::new) }));
         });
     }
 

@@ -54,6 +54,7 @@ pub struct WorkerSetup {
     pub inbox: Inbox,
     /// The directory of the WAL segments.
     pub wal_dir: PathBuf,
+    pub wal_heads: PathBuf,
     /// A file that holds an artificial delay for each WAL write, in milliseconds, for experiments with slow disks.
     pub disk_delay: Option<PathBuf>,
     /// The highest segment number that any worker has used.
@@ -125,7 +126,7 @@ pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poll
     // The watchdog gets a task of its own, so that the event loop notices each wake-up and has the executor handle it.
     tasks.spawn::<B>(async move { heartbeats.register_waker(id, current_waker().await) });
     let writer = WalWriter::new(this.backend.clone(), &setup.wal_dir);
-    tasks.spawn::<B>(this.clone().run_wal_writer(writer, setup.disk_delay));
+    tasks.spawn::<B>(this.clone().run_wal_writer(writer, setup.wal_heads, setup.disk_delay));
     tasks.spawn::<B>(this.clone().run_segment_allocator(setup.wal_dir, setup.last_segment));
     let timers = Timers { schedule: TickSchedule::default(), swept_at: Instant(0), idle_timeout: setup.idle_timeout };
     this.serve(Rc::new(tasks), setup.inbox, timers, &setup.drain_results).await;
@@ -321,7 +322,7 @@ impl<B: Backend> EventLoop<B> {
     /// Runs group commit without a timer: each write starts when the previous one has completed, and takes all queued
     /// records. Segments are opened with `O_DSYNC`, so a write includes its fsync. The responses for one write are sent
     /// while the disk is busy with the next. An idle writer deletes the segments that the WAL no longer needs.
-    async fn run_wal_writer(self, mut writer: WalWriter<B>, disk_delay: Option<PathBuf>) {
+    async fn run_wal_writer(self, mut writer: WalWriter<B>, wal_heads: PathBuf, disk_delay: Option<PathBuf>) {
         let wal_signal = Rc::clone(&self.worker.borrow().wal_signal);
         loop {
             let delay = self.worker.borrow_mut().engine().write_delay();
@@ -350,11 +351,14 @@ impl<B: Backend> EventLoop<B> {
             };
             let started_at = self.worker().instant();
             self.heartbeats.start_commit(self.id);
-            let written = if self.heartbeats.is_directory_missing() {
+            let mut written = if self.heartbeats.is_directory_missing() {
                 Err(WalIoError::DirectoryMissing)
             } else {
                 writer.write(&write).await
             };
+            if write.starts_segment && written.is_ok() {
+                written = writer.record_head(&wal_heads, self.id, &write).await;
+            }
             if let Some(file) = &disk_delay {
                 self.pause_wal_writer(read_delay(file)).await;
             }

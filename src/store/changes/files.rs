@@ -9,7 +9,8 @@ pub trait SegmentFiles {
     /// Returns the names of all files, in any order.
     fn list(&mut self) -> Result<Vec<SegmentName>, String>;
 
-    /// Returns up to `max_bytes` from `offset`. It returns less only at the end of the file.
+    /// Returns up to `max_bytes` from `offset`. It returns less only at the end of the file, and nothing if the file
+    /// is missing.
     fn read(&mut self, name: SegmentName, offset: u64, max_bytes: usize) -> Result<Vec<u8>, String>;
 
     /// Creates a file with these bytes. It is durable afterwards, and so is its name.
@@ -32,6 +33,8 @@ pub struct SimFiles {
     pub files: BTreeMap<SegmentName, (Vec<u8>, usize)>,
     /// Whether all modifications fail.
     pub is_failing: bool,
+    /// Whether all reads fail.
+    pub is_unreadable: bool,
 }
 
 impl SimFiles {
@@ -58,7 +61,10 @@ impl SegmentFiles for SimFiles {
     }
 
     fn read(&mut self, name: SegmentName, offset: u64, max_bytes: usize) -> Result<Vec<u8>, String> {
-        let rest = self.file(name)?.0.get(offset as usize..).unwrap_or_default();
+        if self.is_unreadable {
+            return Err("the disk does not respond".to_owned());
+        }
+        let rest = self.files.get(&name).and_then(|(bytes, _)| bytes.get(offset as usize..)).unwrap_or_default();
         Ok(rest[..rest.len().min(max_bytes)].to_vec())
     }
 

@@ -3,8 +3,8 @@
 //! The log is a chain of segments, each of which names the end of the previous one. It is synced before each flush, and
 //! until then the WAL has the same keys. After a crash, [`ChangeLog::recover`] appends those that the log has lost.
 //!
-//! No method fails. After an error the log is *discarded* and starts again, and a read from an earlier position says
-//! that it is lost. That also happens if the marks show that the store has flushed records that the log lacks.
+//! Only reads fail. After any other error the log is *discarded* and starts again, and a read from an earlier position
+//! says that it is lost. That also happens if the store has flushed records that the log lacks.
 
 mod format;
 mod commit;
@@ -320,12 +320,15 @@ impl<F: SegmentFiles> ChangeLog<F> {
     }
 
     /// Returns the keys that follow a position, including all that have been appended.
-    pub fn read(&mut self, query: &LogQuery) -> LogPage {
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read. That may pass, so the keys do not count as lost.
+    pub fn read(&mut self, query: &LogQuery) -> Result<LogPage, String> {
         self.write();
         let Some(end) = self.segments.back().map(Segment::end) else {
             // The next segment does not continue this position.
             let start = LogPosition { segment: self.newest, offset: u64::MAX };
-            return LogPage { is_lost: true, start, ..LogPage::default() };
+            return Ok(LogPage { is_lost: true, start, ..LogPage::default() });
         };
         let from = query.from.unwrap_or(end);
         let mut index = self.segments.partition_point(|segment| segment.start.segment < from.segment);
@@ -340,7 +343,7 @@ impl<F: SegmentFiles> ChangeLog<F> {
                 page.is_lost = previous.segment != from.segment || from.offset < previous.offset;
                 page.start = segment.start;
             }
-            None => return LogPage { is_lost: true, start: end, ..page },
+            None => return Ok(LogPage { is_lost: true, start: end, ..page }),
         }
         let mut position = page.start;
         let mut key_bytes = 0;
@@ -354,7 +357,7 @@ impl<F: SegmentFiles> ChangeLog<F> {
                 continue;
             }
             let max_bytes = READ_BYTES.min((segment.bytes - position.offset) as usize);
-            let bytes = self.files.read(position.segment, position.offset, max_bytes).unwrap_or_default();
+            let bytes = self.files.read(position.segment, position.offset, max_bytes)?;
             let mut rest = &bytes[..];
             let chunk_start = position;
             while key_bytes <= query.max_bytes as usize
@@ -379,6 +382,6 @@ impl<F: SegmentFiles> ChangeLog<F> {
         if page.blocks.last().map_or(page.start, |last| last.end) != position {
             page.blocks.push(LogBlock { time: last_time.unwrap_or_default(), end: position, keys: Vec::new() });
         }
-        LogPage { has_more: position < end, ..page }
+        Ok(LogPage { has_more: position < end, ..page })
     }
 }

@@ -33,7 +33,7 @@ fn read(log: &mut Log, position: &mut LogPosition, prefix: &'static str) -> (Vec
     let mut keys = Vec::new();
     let mut is_lost = false;
     loop {
-        let page = log.read(&LogQuery { prefix: Bytes::from(prefix), from: Some(*position), max_bytes: 0 });
+        let page = log.read(&LogQuery { prefix: Bytes::from(prefix), from: Some(*position), max_bytes: 0 }).unwrap();
         *position = page.blocks.last().map_or(page.start, |block| block.end);
         let names = page.blocks.iter().flat_map(|block| &block.keys);
         keys.extend(names.map(|key| String::from_utf8_lossy(key.as_bytes()).into_owned()));
@@ -134,6 +134,19 @@ fn failed_log_is_lost_until_it_has_started_again() {
     append(&mut log, 1, 3, &["a"]);
     assert_eq!(read(&mut log, &mut position, ""), found(&["a"], true));
     assert_eq!(read(&mut log, &mut position, ""), found(&[], false));
+}
+
+#[test]
+fn read_error_loses_nothing_but_a_missing_file_does() {
+    let mut log = first_boot();
+    append(&mut log, 1, 1, &["a"]);
+    log.files.is_unreadable = true;
+    let query = LogQuery { prefix: Bytes::new(), from: Some(LogPosition::default()), max_bytes: 0 };
+    assert_eq!(log.read(&query), Err("the disk does not respond".to_owned()));
+    log.files.is_unreadable = false;
+    assert_eq!(read(&mut log, &mut LogPosition::default(), ""), found(&["a"], false));
+    log.files.files.clear();
+    assert_eq!(read(&mut log, &mut LogPosition::default(), ""), found(&[], true));
 }
 
 proptest! {

@@ -62,7 +62,7 @@ const REPLACED: u8 = 7;
 const INGEST: u8 = 8;
 const ACCEPTOR: u8 = 9;
 
-/// The flag in a record's kind that keeps it out of the change log. It needs cluster version 4.
+/// The flag in a record's kind that keeps it out of the change log.
 const TRANSFER: u8 = 128;
 
 /// A decoded WAL record.

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use sloop_harness::addrs::probe;
 
 use crate::command::{Finished, Run, sloop};
-use crate::harness::{TIMEOUT, eventually, try_exchange};
+use crate::harness::{TIMEOUT, eventually, set_cluster_version, try_exchange};
 use crate::machine::{self, temp_dir};
 use crate::redis::RedisClient;
 
@@ -116,6 +116,25 @@ impl KillOnDrop {
         eventually("the process exits", || self.0.try_wait().unwrap().is_some());
         assert_eq!(self.0.wait().unwrap().code(), Some(0));
     }
+}
+
+#[test]
+fn dev_migrates_its_nodes() {
+    let dir = temp_dir();
+    let base = free_base_port();
+    let address = format!("127.0.0.1:{base}");
+    let dev = Dev::start(dir.path(), base);
+    let pids = dev.wait_until_ready();
+    run(dir.path(), &["put", "k", "v", "--addr", &address]).ok();
+    dev.stop(&pids);
+    for name in ["n1", "n2", "n3"] {
+        set_cluster_version(&dir.path().join("sloop-dev").join(name), 1);
+    }
+
+    let dev = Dev::start(dir.path(), base);
+    let pids = dev.wait_until_ready();
+    assert_eq!(run(dir.path(), &["get", "k", "--addr", &address]).ok().trim_end(), "v");
+    dev.stop(&pids);
 }
 
 #[test]

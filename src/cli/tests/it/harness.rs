@@ -475,6 +475,19 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) {
     Command::new("cp").arg("-RT").args([from, to]).run().ok();
 }
 
+/// Overwrites the cluster version in the member table of a data directory.
+pub(crate) fn set_cluster_version(data_dir: &Path, version: u16) {
+    // After the header, the cluster id, the context key, the number of partitions and the node id.
+    const OFFSET: usize = 12 + 16 + 16 + 2 + 8;
+    let path = data_dir.join("cluster");
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[OFFSET..OFFSET + 2].copy_from_slice(&version.to_le_bytes());
+    let end = bytes.len() - 4;
+    let checksum = crc32c::crc32c(&bytes[..end]);
+    bytes[end..].copy_from_slice(&checksum.to_le_bytes());
+    fs::write(&path, bytes).unwrap();
+}
+
 pub(crate) fn strings(words: &[&str]) -> Vec<String> {
     words.iter().map(|&word| word.to_owned()).collect()
 }

@@ -27,6 +27,7 @@ mod http_clients;
 mod lab;
 mod lock;
 mod logs;
+mod lost_files;
 mod machine;
 mod new_keys;
 mod protocol;

@@ -707,16 +707,15 @@ fn stored() -> Vec<Sample> {
     };
     let register =
         Register { ballot: BALLOT, revision: 1_000, results: vec![result], forgotten: 4, voter: Some(NodeId(7)) };
-    let patch =
-        &Patch::new(key("k"), vec![("a".into(), FieldChange::Set(text("2"))), ("n".into(), FieldChange::Add(-2))]);
-    let operation = operation_id().map(|id| Operation::new(id, patch.digest()));
-    let write = Write { operation, ..Write::for_test(None, Supersedes::All) };
     let patched = |versions: &VersionSet, first, patch, write, version| {
         let mut patch = PatchWrite::for_test(patch, write);
         patch.environment.version = version;
         versions.patch(first, patch).unwrap().versions
     };
-    let fields = patched(&VersionSet::default(), dot(0xa, 1), patch, write, ClusterVersion::THIRD);
+    // The field a=2, and a counter n=-2 in the format that only cluster version 3 wrote.
+    let fields = "07010a000000000000000003000a00000000000000018100010101006101320a00000000000000028100010201006e180a00\
+                  0000000000000200000000000000feffffffffffffff0a000000000000000304000104006f702d3185035558f2f6c455";
+    let fields = decode_versions(&hex::decode(fields).unwrap()).unwrap();
     let patch = &Patch::new(key("k"), vec![("m".into(), FieldChange::Add(1)), ("n".into(), FieldChange::Remove)]);
     let write =
         Write { written_at: WallTime(5), expires_at: Some(WallTime(9)), ..Write::for_test(None, Supersedes::All) };

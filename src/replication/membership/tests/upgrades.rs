@@ -128,9 +128,11 @@ fn upgraded_copy_does_not_stop_the_original() {
 }
 
 #[test]
-fn cluster_that_is_too_old_cannot_be_joined() {
-    let mut state = World::cluster(1, 3).cluster_state(1);
-    state.members.version = ClusterVersion::FIRST;
-    let rejection = NodeRejection::ClusterTooOld { version: ClusterVersion::FIRST };
+fn cluster_that_is_too_old_cannot_be_joined_or_rejoined() {
+    let world = World::cluster(1, 3);
+    let mut state = world.cluster_state(1);
+    state.members.version = ClusterVersion::THIRD;
+    let rejection = NodeRejection::ClusterTooOld { version: ClusterVersion::THIRD };
+    assert_eq!(last_boot_of(&world, 0).check_restart(&state), Err(rejection.clone()));
     assert_eq!(try_join("new", ([127, 0, 0, 1], 7_700).into(), state), Err(rejection));
 }

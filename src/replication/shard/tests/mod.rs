@@ -27,6 +27,7 @@ use super::*;
 use crate::causality::dedup::ReplacedOperation;
 use crate::causality::deletion::QueuePage;
 use crate::causality::{CausalHistory, Context, ContextKey, DotRange, Replacement, Version, VersionSet};
+use crate::ids::ClusterVersion;
 use crate::ids::RequestId;
 use crate::io::scan::Scanner;
 use crate::io::store::Uncached;

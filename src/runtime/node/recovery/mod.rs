@@ -1,5 +1,6 @@
 //! Crash recovery: opens the data directory, and replays the WALs of earlier boots into the LSM tree.
 
+mod consistency;
 mod corruption;
 
 use std::collections::BTreeMap;
@@ -10,7 +11,6 @@ use std::{fs, io};
 use bytes::Bytes;
 use sloop_lsm::{Ballast, Lsm, LsmError, Tree};
 use sloop_replication::causality::AcceptorRecord;
-use sloop_replication::ids::LogId;
 use sloop_replication::io::{Hint, Unreadable};
 use sloop_replication::limits::MIN_LARGE_SET_BYTES;
 use sloop_replication::merkle::MerkleTrees;
@@ -22,14 +22,15 @@ use sloop_store::wal::segment::{BLOCK, HeaderError, SegmentHeader};
 use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment, check_log_ends};
 use sloop_store::{Flush, FlushedPositions, PartitionKey};
 use sloop_wire::ring::{Partition, Ring, ShardMap};
-use sloop_wire::types::{ActorId, CoreId, Key, NodeId, WallTime};
+use sloop_wire::types::{ActorId, Key, NodeId, WallTime};
 
+use self::consistency::find_mismatch;
 use self::corruption::{open_store, read_acceptors, read_merkle_trees, skip_reused_segments, suspend};
 use super::config::{Mismatch, NodeConfig, StartError};
 use super::memory::{FIRST_SEGMENT_BYTES, MAX_SEGMENT_BYTES, MemoryBudget};
 use crate::clock::Clock;
-use crate::data_dir::DataDir;
 use crate::data_dir::corruption::Corruption;
+use crate::data_dir::{DataDir, wal_heads};
 use crate::disk_threads::change_log::ChangeDir;
 use crate::entropy;
 
@@ -69,18 +70,18 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
         return Err(StartError::Inconsistent { dir: config.data_dir.clone(), cause });
     }
 
-    let segments = ReplaySegment::plan(scan.open);
+    let segments = ReplaySegment::plan(scan.open.clone());
     let wals =
         WalReplayer { data_dir: &data_dir, lsm: &lsm, ring, segments: &segments, batch_bytes: memory.flush_bytes };
     let log_ends = wals.check(flushed.clone())?;
-    if let Some(cause) = find_truncated_log(&data_dir, &log_ends) {
-        return Err(StartError::Inconsistent { dir: config.data_dir.clone(), cause });
-    }
-    // Up to here, recovery has not modified any readable data.
     let mut corruption = Corruption::read(data_dir.path())?;
     for id in lsm.incomplete_trees() {
         suspend(&mut corruption, &lsm, lsm.tree_map().partitions_of(*id, ring));
     }
+    if let Some(cause) = find_mismatch(&data_dir, &scan.open, &log_ends, &corruption)? {
+        return Err(StartError::Inconsistent { dir: config.data_dir.clone(), cause });
+    }
+    // Up to here, recovery has not modified any readable data.
     let mut change_log = open_change_log(config, &data_dir, &flushed);
     wals.flush(flushed, &mut corruption, change_log.as_mut(), |segment| {
         if is_short_of_space && segment.is_sealed {
@@ -101,6 +102,7 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
         scan.last += 1;
         scan.spares.push(create_first_segment(&data_dir.wal_dir(), SegmentId(scan.last))?);
     }
+    wal_heads::allocate(&data_dir.wal_heads_path(), config.cores)?;
     // Record this boot, and close the WALs of earlier ones.
     let new_actors: Vec<_> =
         (0..config.cores).map(|_| ActorId::new(NodeId::from_name(&config.name), entropy::random_u64())).collect();
@@ -108,6 +110,9 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     let mut closing = Flush::default();
     closing.close_logs_before(data_dir.identity.boot_count);
     lsm.write_flush(&closing)?;
+    for segment in &scan.stubs {
+        remove_segment(&data_dir.wal_dir(), *segment)?;
+    }
     trim_spares(&data_dir.wal_dir(), &mut scan.spares, config.cores, MAX_SEGMENT_BYTES)?;
     let lsm = lsm.with_reserve(ballast);
     let SegmentScan { spares, last: last_segment, .. } = scan;
@@ -273,24 +278,13 @@ impl WalReplayer<'_> {
     }
 }
 
-/// Finds a WAL that ends before the position recorded at the last clean shutdown.
-fn find_truncated_log(data_dir: &DataDir, log_ends: &FlushedPositions) -> Option<Mismatch> {
-    let start = data_dir.identity.boot_count;
-    for (core, state) in (0..).map(CoreId).zip(data_dir.shutdown_state()?) {
-        let log = LogId { start, core };
-        let found = log_ends.position(log);
-        if found < state.last_lsn && !log_ends.is_closed(log) {
-            return Some(Mismatch::TruncatedLog { log, found, last: state.last_lsn });
-        }
-    }
-    None
-}
-
 struct SegmentScan {
     /// The first block of each segment of an open WAL, meaning one that may have unflushed records.
     open: Vec<SegmentFile>,
     /// All segments. They are all reusable once the open WALs have been flushed.
     spares: Vec<SpareSegment>,
+    /// The segments that are too small for a record, as after a crash during their creation.
+    stubs: Vec<SegmentId>,
     last: u32,
     mismatch: Option<Mismatch>,
 }
@@ -300,7 +294,7 @@ fn find_segments(wal_dir: &Path, flushed: &FlushedPositions) -> Result<SegmentSc
         let path = path.to_owned();
         move |cause| StartError::Segment { path, cause }
     };
-    let mut scan = SegmentScan { open: Vec::new(), spares: Vec::new(), last: 0, mismatch: None };
+    let mut scan = SegmentScan { open: Vec::new(), spares: Vec::new(), stubs: Vec::new(), last: 0, mismatch: None };
     for entry in fs::read_dir(wal_dir).map_err(failed(wal_dir))? {
         let path = entry.map_err(failed(wal_dir))?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -322,7 +316,7 @@ fn find_segments(wal_dir: &Path, flushed: &FlushedPositions) -> Result<SegmentSc
         }
         match SpareSegment::new(id, bytes) {
             Some(spare) => scan.spares.push(spare),
-            None => fs::remove_file(&path).map_err(failed(&path))?,
+            None => scan.stubs.push(id),
         }
     }
     Ok(scan)

@@ -1,9 +1,10 @@
-//! Reads what `tests/releases/generate.py` has recorded: the backup of every release, and the data directories of those
-//! that this build can open.
+//! Reads the data directories and the backup of every release, which `tests/releases/generate.py` has recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use flate2::read::GzDecoder;
 use serde::Deserialize;
@@ -14,13 +15,12 @@ use sloop_replication::ids::ClusterVersion;
 use super::change_feed;
 use super::test_cluster::{MIXED_CORES, TestCluster};
 use crate::command::{Run, sloop};
-use crate::harness::{NodeBuilder, TestNode, base64, eventually, list_files};
+use crate::harness::{NodeBuilder, TestNode, base64, eventually, list_files, set_cluster_version, sleep};
 use crate::redis::RedisClient;
 
-/// The CRC-32C of each release's files. Users have such data, so fix the code that reads it instead of changing a file.
-/// An entry changes only once, when the release's data directories become too old and are deleted.
+/// The CRC-32C of each release's files. Never change an entry: users have such data, so fix the code that reads it.
 const CHECKSUMS: &[(&str, u32)] =
-    &[("0.1.0", 0xe165d292), ("0.2.0", 0x0d06ce7c), ("0.3.0", 0xb07c5bff), ("0.4.0", 0x38ff64c2)];
+    &[("0.1.0", 0xe6f54cc9), ("0.2.0", 0x5a24ce70), ("0.3.0", 0xb07c5bff), ("0.4.0", 0x38ff64c2)];
 
 /// The contents of `expected.json`.
 #[derive(Deserialize)]
@@ -127,14 +127,6 @@ fn releases() -> Vec<PathBuf> {
     releases
 }
 
-/// Returns the directory of each release whose data directories this build opens.
-fn recent_releases() -> Vec<PathBuf> {
-    let mut releases = releases();
-    releases.retain(|path| path.join("cluster.tar.gz").exists());
-    assert!(!releases.is_empty(), "tests/releases contains no data directories");
-    releases
-}
-
 /// Scrubs all nodes, and asserts that their files match their checksums, and their keys their Merkle trees.
 fn check_scrub(cluster: &TestCluster) {
     for node in cluster.nodes() {
@@ -181,47 +173,103 @@ fn recorded_cluster(release: &Path) -> TestCluster {
     cluster
 }
 
-/// Overwrites the cluster version in the member table of a data directory.
-fn set_cluster_version(data_dir: &Path, version: u16) {
-    // After the header, the cluster id, the context key, the number of partitions and the node id.
-    const OFFSET: usize = 12 + 16 + 16 + 2 + 8;
-    let path = data_dir.join("cluster");
-    let mut bytes = fs::read(&path).unwrap();
-    bytes[OFFSET..OFFSET + 2].copy_from_slice(&version.to_le_bytes());
-    let end = bytes.len() - 4;
-    let checksum = crc32c::crc32c(&bytes[..end]);
-    bytes[end..].copy_from_slice(&checksum.to_le_bytes());
-    fs::write(&path, bytes).unwrap();
+fn migrate(data_dir: &Path) -> Command {
+    sloop(&["migrate", "--data-dir", data_dir.to_str().unwrap()])
+}
+
+fn cluster_version(node: &TestNode) -> Value {
+    node.get("/admin/cluster").ok()["version"].take()
 }
 
 #[test]
-fn data_that_is_too_old_is_rejected_and_unchanged() {
-    let mut cluster = recorded_cluster(&recent_releases()[0]);
-    // `sloop dev` starts with n1 too.
+fn node_that_has_skipped_a_release_names_the_command_and_changes_nothing() {
+    let mut cluster = recorded_cluster(&releases()[0]);
     let data_dir = cluster.data_dir(1);
-    let version = ClusterVersion::PREVIOUS.0 - 1;
-    set_cluster_version(&data_dir, version);
     let files = || Vec::from_iter(list_files(&data_dir).into_iter().map(|path| (fs::read(&path).unwrap(), path)));
     let before = files();
 
-    let mut errors = vec![sloop(&["dev", "--data-dir"]).arg(cluster.path("")).run().expect_code(5).stderr];
-    errors.push(cluster.expect_failure_on(1, &data_dir).stderr);
+    let mut errors = vec![cluster.expect_failure_on(1, &data_dir).stderr];
     cluster.set_flags(&["--force-new-cluster", "copy"]);
     errors.push(cluster.expect_failure_on(1, &data_dir).stderr);
     for error in errors {
-        assert!(error.contains(&format!("n1 is at cluster version {version}")), "{error}");
-        assert!(error.contains("one release at a time") && error.contains("restore a backup"), "{error}");
+        assert!(error.contains("n1 is at cluster version 1"), "{error}");
+        assert!(error.contains(&format!("`sloop migrate --data-dir {}`", data_dir.display())), "{error}");
     }
     assert!(files() == before, "the data directory has changed");
 }
 
 #[test]
-fn cluster_starts_on_data_of_recent_releases() {
-    for release in recent_releases() {
+fn single_node_migrates_by_itself() {
+    let builder = NodeBuilder::new();
+    let node = builder.start();
+    node.put("k", "v");
+    node.kill();
+    set_cluster_version(&builder.data_dir(), 1);
+    let node = builder.start();
+    assert_eq!(node.values("k"), ["v"]);
+    node.kill();
+    assert!(migrate(&builder.data_dir()).run().ok().contains("needs no migration"));
+}
+
+#[test]
+fn migration_needs_the_directory_of_a_stopped_node() {
+    let cluster = recorded_cluster(&releases()[0]);
+    for path in [cluster.path(""), cluster.path("absent")] {
+        migrate(&path).run().expect_error(5, "the data directory of one node");
+    }
+    assert!(!cluster.path("absent").exists() && !cluster.path("lock").exists());
+
+    let lock = File::open(cluster.data_dir(0).join("lock")).unwrap();
+    lock.lock().unwrap();
+    migrate(&cluster.data_dir(0)).run().expect_error(5, "stop it first");
+    lock.unlock().unwrap();
+    assert!(migrate(&cluster.data_dir(0)).run().ok().contains("from cluster version 1"));
+}
+
+#[test]
+fn killed_migration_leaves_either_version_and_can_be_repeated() {
+    let cluster = recorded_cluster(&releases()[0]);
+    let data_dir = cluster.data_dir(0);
+    let path = data_dir.join("cluster");
+    let others = || {
+        let files = list_files(&data_dir).into_iter().filter(|other| *other != path);
+        Vec::from_iter(files.map(|other| (fs::read(&other).unwrap(), other)))
+    };
+    let (old, before) = (fs::read(&path).unwrap(), others());
+    migrate(&data_dir).run().ok();
+    let new = fs::read(&path).unwrap();
+    assert!(old != new);
+
+    // Kill it later and later, until it finishes first.
+    let mut delay = Duration::ZERO;
+    loop {
+        fs::write(&path, &old).unwrap();
+        fs::write(data_dir.join("cluster.tmp"), &new[..new.len() / 2]).unwrap();
+        let mut child = migrate(&data_dir).stdout(Stdio::null()).spawn().unwrap();
+        sleep(delay);
+        child.kill().unwrap();
+        let has_finished = child.wait().unwrap().success();
+        assert!([&old, &new].contains(&&fs::read(&path).unwrap()), "killed after {delay:?}");
+        migrate(&data_dir).run().ok();
+        assert!(fs::read(&path).unwrap() == new, "killed after {delay:?}");
+        if has_finished {
+            break;
+        }
+        delay += delay / 20 + Duration::from_micros(50);
+    }
+    assert!(others() == before, "another file has changed");
+}
+
+#[test]
+fn cluster_starts_on_data_of_every_release() {
+    for release in releases() {
         let expected = Expected::load(&release);
         // n2 still has values that were replaced or deleted while it was down. Its hints are counted before any
         // request, because reading a linearizable key can add one.
         let mut cluster = recorded_cluster(&release);
+        for index in 0..3 {
+            migrate(&cluster.data_dir(index)).run().ok();
+        }
         cluster.start_all();
         cluster.wait_until_stable();
         eventually("the hints are delivered", || cluster.sum("sloop_hints_delivered_total") >= expected.hints);
@@ -235,6 +283,12 @@ fn cluster_starts_on_data_of_recent_releases() {
         for node in cluster.nodes() {
             expected.check_reads(node);
         }
+        assert_eq!(cluster_version(cluster.node(0)), ClusterVersion::PREVIOUS.0);
+        cluster.admin(0, &["finalize-upgrade", "--yes"]);
+        eventually("all nodes use the new formats", || {
+            cluster.nodes().all(|node| cluster_version(node) == ClusterVersion::LATEST.0)
+        });
+        expected.check_reads(cluster.node(1));
         expected.check_writes(cluster.node(2));
     }
 }

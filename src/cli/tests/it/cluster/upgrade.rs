@@ -1,4 +1,4 @@
-//! Upgrades and downgrades between a release and this build, under load. `.ci/run upgrade` builds the releases.
+//! Upgrades and downgrades between the previous release and this build, under load. `.ci/run upgrade` builds it.
 
 use std::path::{Path, PathBuf};
 
@@ -92,21 +92,6 @@ impl LoadedCluster {
     }
 }
 
-/// Checks that this build rejects the data and the cluster of a release that is too old, but serves its client.
-fn check_older_release(mut cluster: TestCluster, old: &Path, new: &Path) {
-    cluster.stop(0);
-    cluster.local.config.program = new.into();
-    for data_dir in [cluster.data_dir(0), cluster.path("empty")] {
-        let exit = cluster.expect_failure_on(0, &data_dir);
-        assert!(exit.stderr.contains("one release at a time"), "{}", exit.stderr);
-    }
-    cluster.local.config.program = old.into();
-    cluster.start(0);
-    drop(cluster);
-
-    check_old_client(&mut TestCluster::new(3, &[]), old);
-}
-
 /// Writes and reads with the client of an old release, which the cluster's commands use from then on.
 fn check_old_client(cluster: &mut TestCluster, old: &Path) {
     cluster.local.config.program = old.into();
@@ -126,17 +111,10 @@ fn upgrade_and_downgrade_fail_no_request() {
     let mut loaded = LoadedCluster::start(&old);
     let old_version = loaded.version(0);
     assert_eq!(loaded.redis(0, "HSET session user ann"), ":1");
-    if old_version.is_too_old() {
-        return check_older_release(loaded.verify(), &old, new);
-    }
     let mut billing = Billing::start(&loaded.cluster);
     for program in [new, &old, new] {
         loaded.rolling_restart(program);
         assert_eq!(loaded.version(0), old_version);
-    }
-    if old_version < ClusterVersion::FOURTH {
-        let refusal = loaded.cluster.sloop(0, &["patch", "cart", "--add", "n=1", "--ttl", "1h"]).stderr;
-        assert!(refusal.contains("sloop cluster finalize-upgrade"), "{refusal}");
     }
 
     loaded.cluster.admin(0, &["finalize-upgrade", "--yes"]);

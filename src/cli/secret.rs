@@ -39,10 +39,10 @@ pub(super) fn read_secret(path: &str) -> Result<Token, String> {
     parse_secret(&text).map_err(|reason| format!("{path}: {reason}"))
 }
 
-/// Validates a secret. A leading byte order mark and trailing line breaks are stripped, because editors and `echo` add
+/// Validates a secret. A byte order mark and surrounding whitespace are stripped, because editors and `echo` add
 /// them. The error does not reveal the secret.
 pub(super) fn parse_secret(text: &str) -> Result<Token, String> {
-    let text = text.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches(['\r', '\n']);
+    let text = text.trim_start_matches(BYTE_ORDER_MARK).trim_ascii();
     let Some((index, invalid)) = text.char_indices().find(|(_, c)| !c.is_ascii_graphic()) else {
         return match text.len() {
             0 => Err("the secret is empty".to_owned()),

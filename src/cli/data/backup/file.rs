@@ -3,10 +3,11 @@
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Read, Seek};
 use std::os::fd::AsRawFd;
-use std::path::{self, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat};
 use sloop_client::Key;
+use sloop_runtime::data_dir::sync_parents;
 use tempfile::TempPath;
 
 use super::blocks::BlockReader;
@@ -71,10 +72,8 @@ pub(super) fn verify_keys(backup: BlockReader<impl Read>, mut visit: impl FnMut(
 
 /// Creates a directory and its parents, so that they survive a power cut.
 pub(super) fn create_dir(dir: &Path) -> io::Result<()> {
-    let dir = path::absolute(dir)?;
-    let missing = dir.ancestors().take_while(|path| !path.exists()).count();
-    fs::create_dir_all(&dir)?;
-    dir.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+    fs::create_dir_all(dir)?;
+    sync_parents(dir)
 }
 
 /// A backup that is being written. It has no name, so that even a killed command leaves nothing behind. If the file

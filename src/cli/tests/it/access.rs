@@ -108,7 +108,7 @@ fn secrets_are_validated_from_every_source() {
             command
         })
     };
-    for secret in ["sesame\n", "sesame\r\n", "\u{feff}sesame"] {
+    for secret in ["sesame\n", "sesame\r\n", "\u{feff}sesame", "\nsesame \t\n  \n"] {
         for mut command in commands(secret) {
             command.run().ok();
         }
@@ -117,7 +117,7 @@ fn secrets_are_validated_from_every_source() {
     let long = "A".repeat(300);
     for (secret, cause) in [
         (&*wrapped, "a line break at position 65"),
-        ("sesame \n", "a space at position 7"),
+        ("open sesame\n", "a space at position 5"),
         ("sésame", "not ASCII"),
         ("\n", "is empty"),
         (&long, "has 300 characters"),

@@ -137,7 +137,7 @@ fn unexpected(name: &str, value: impl Display, expected: &str) -> String {
 /// comments start with `#` or `!`, and the last value of a name wins.
 fn lines(text: &str) -> Result<BTreeMap<&str, &str>, String> {
     let mut found = BTreeMap::new();
-    for (i, line) in text.lines().map(str::trim).enumerate() {
+    for (i, line) in text.lines().flat_map(|line| line.split('\r')).map(str::trim).enumerate() {
         if line.is_empty() || line.starts_with(['#', '!']) {
             continue;
         }
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn separators_and_duplicates_follow_java_properties() {
-        let text = "  fieldcount = 1\nfieldlength: 7\n! a comment\ntarget 500\nthreadcount=4\nfieldlength=8";
+        let text = "  fieldcount = 1\nfieldlength: 7\r\n! a comment\rtarget 500\nthreadcount=4\nfieldlength=8";
         let parsed = Properties::parse(text).unwrap();
         assert_eq!((parsed.value_bytes, parsed.rate), (8, Some(500.0)));
         assert_eq!(parsed.ignored, ["threadcount"]);

@@ -238,7 +238,10 @@ fn parse_error(line: &[u8], error: &serde_json::Error) -> String {
         Ok(AnyHeader { format }) if !(FORMAT..=CHANGES_FORMAT).contains(&format) => {
             format!("the dump has format {format}, but this version of sloop reads formats up to {CHANGES_FORMAT}")
         }
-        _ => format!("not a line of a dump: {error}"),
+        _ => match serde_json::from_slice::<HeaderJson>(line) {
+            Err(error) if line.starts_with(b"{\"sloop\"") => format!("not the header of a dump: {error}"),
+            _ => format!("not a line of a dump: {error}"),
+        },
     }
 }
 

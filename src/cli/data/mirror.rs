@@ -27,7 +27,7 @@ pub(super) async fn check_target(
         // Like any dump, saved changes may roll back their own cluster.
         let file = file.filter(|path| *path != Path::new("-")).unwrap_or(Path::new("/dev/stdin"));
         if *source != cluster {
-            check_owner(intended.as_deref(), &target)?;
+            check_same_copy(intended.as_deref(), &target)?;
         } else if save_cursor.is_some() || !file.is_file() {
             return Err(CliError::usage(
                 "the changes come from this very cluster, where they would overwrite newer writes: name the target \
@@ -37,15 +37,15 @@ pub(super) async fn check_target(
     }
     let Some(path) = save_cursor else { return Ok(None) };
     let file = CursorFile::open(path, target.clone())?;
-    check_owner(file.saved_target(), &target)?;
+    check_same_copy(file.saved_target(), &target)?;
     Ok(Some(file))
 }
 
-/// Fails if a cursor was saved for another copy. One without an owner is adopted.
-fn check_owner(owner: Option<&str>, target: &str) -> Result<(), CliError> {
-    match owner {
-        Some(owner) if owner != target => Err(CliError::usage(format!(
-            "the cursor file is for another cluster or --prefix ({owner}, not {target}), so this copy would lack the \
+/// Fails if a cursor was saved for another copy. One that names none is adopted.
+fn check_same_copy(saved: Option<&str>, target: &str) -> Result<(), CliError> {
+    match saved {
+        Some(saved) if saved != target => Err(CliError::usage(format!(
+            "the cursor file is for another cluster or --prefix ({saved}, not {target}), so this copy would lack the \
              earlier changes: check --addr, or start a new copy with a new cursor file"
         ))),
         _ => Ok(()),

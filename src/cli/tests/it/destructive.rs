@@ -156,6 +156,14 @@ fn load_reports_trailing_data() {
 }
 
 #[test]
+fn load_names_the_mistake_in_a_header() {
+    let shell = Shell::start();
+    fs::write(shell.dir.path().join("dump"), dump_of("a").replace("\"format\":1", "\"format\":\"1\"")).unwrap();
+    let output = shell.run(5, &["load", "--file", "dump"]);
+    assert!(output.contains("not the header of a dump: invalid type: string"), "{output}");
+}
+
+#[test]
 fn invalid_backup_file_restores_nothing() {
     let shell = Shell::start();
     shell.forge_backup("broken", &dump_of("cart:1").replace("{\"keys\":1}", "garbage"));

@@ -109,7 +109,7 @@ groups:
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.instance }} failed to reload and is using its previous configuration."}
 
-      # A node forgets the last backup when it restarts, but Prometheus does not. A new cluster has 30 hours for its first.
+      # Prometheus remembers the backups that a restarted node has forgotten. A new cluster has 30 hours for its first.
       - alert: SloopBackupMissing
         expr: >
           time() - max by (job) (max_over_time(sloop_last_backup_timestamp_seconds[30h])) > 30 * 3600

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use encoding_rs_io::DecodeReaderBytesBuilder;
 
-/// Parses a local path. It rejects what was meant for a shell or another tool, such as `~/x` or `s3://bucket`, which the
-/// file system would take for a directory `~` or `s3:`.
+/// Parses a local path. It rejects what was meant for a shell or another tool, such as `~/x` or `s3://bucket`, which
+/// the file system would take for a directory `~` or `s3:`.
 pub(super) fn parse_path<P: From<String>>(text: &str) -> Result<P, String> {
     if text.is_empty() {
         return Err("an empty path".to_owned());

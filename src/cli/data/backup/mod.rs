@@ -72,8 +72,8 @@ struct Create {
     /// write to a file named after the current time, verify it, and then delete all but this many of the cluster's
     #[argh(option, from_str_fn(parse_count))]
     retain: Option<NonZeroUsize>,
-    /// save only the changes since this backup, in the same directory; with --retain, the directory means its newest, if
-    /// that can be extended
+    /// save only the changes since this backup, in the same directory; with --retain, the directory means its newest,
+    /// if that can be extended
     #[argh(option, from_str_fn(parse_path))]
     since: Option<PathBuf>,
     /// back up only keys with this prefix

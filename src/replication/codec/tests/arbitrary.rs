@@ -301,7 +301,8 @@ pub(super) fn client_request() -> BoxedStrategy<ClientRequest> {
     prop_oneof![
         5 => request().prop_map(ClientRequest::Single),
         1 => vec(prop_oneof![get(), put(), patch()], 0..5).prop_map(ClientRequest::Batch),
-        2 => select(vec![ClientRequest::Ping, ClientRequest::Info, ClientRequest::AnnounceBackup, ClientRequest::AnnounceDelete { prefix_bytes: 5 }]),
+        1 => select(vec![ClientRequest::Ping, ClientRequest::Info]),
+        1 => select(vec![ClientRequest::AnnounceBackup, ClientRequest::AnnounceDelete { prefix_bytes: 5 }]),
         1 => (layout_id(), any::<bool>())
             .prop_map(|(known, wants_regions)| ClientRequest::Ring { known, wants_regions }),
     ]

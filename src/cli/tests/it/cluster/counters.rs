@@ -188,15 +188,18 @@ fn key_with_too_many_removed_counters_rejects_new_ones_until_all_replicas_are_up
     let names = Vec::from_iter((0..MAX_FIELDS).map(|i| i.to_string()));
     let adds = json!({"add": Value::from_iter(names.iter().map(|name| (name, 1)))});
     let patch = |node: &TestNode, body: &Value| send(node.http, "PATCH", "k?deadline_ms=30000", body).unwrap();
+    let wait_for_quorum = |cluster: &TestCluster| {
+        eventually("the nodes reach each other", || cluster.nodes().all(|node| node.get("/kv/other").status == 404));
+    };
     // Each crash leaves the floors of another actor.
     for _ in 0..=MAX_REMOVED_SUMS / MAX_FIELDS {
-        eventually("the nodes reach each other", || cluster.node(0).get("/kv/other").status == 404);
+        wait_for_quorum(&cluster);
         patch(cluster.node(0), &adds).ok();
         patch(cluster.node(1), &json!({"remove": names})).ok();
         cluster.kill(0);
         cluster.start(0);
     }
-    eventually("the nodes reach each other", || cluster.node(1).get("/kv/other").status == 404);
+    wait_for_quorum(&cluster);
     let add = json!({"add": {"n": 1}});
     assert!(patch(cluster.node(1), &add).error().contains("no new counter"));
 

@@ -12,11 +12,14 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_hedging::distance::{RttEstimator, SAMPLE_INTERVAL, with_jitter};
+use sloop_wire::frame::FRAME_HEADER_BYTES;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::{
     ConnectionKind, Features, Handshake, MAX_HANDSHAKE_REPLY_BYTES, SUPPORTED_VERSIONS, Welcome, decode_handshake_reply,
 };
+use sloop_wire::message::VersionLimit;
 use sloop_wire::message::{ClientRequest, ClientResponse, Patch, PatchTtl, Put, Request, ServerError, WriteMode};
+use sloop_wire::request::request_bytes;
 use sloop_wire::timeouts::{BYPASS_DELAY, MAX_SILENCE, PING_INTERVAL};
 use sloop_wire::transfer::{is_progress, partial_frame};
 use sloop_wire::types::{ClusterId, CoreId, Instant as Micros, Key, NodeId};
@@ -460,6 +463,12 @@ impl Connection {
                 || (copy.is_some() && !self.welcome.features.contains(Features::COPIES)))
         {
             return drop(responder.send(Err(ServerError::NotFinalized { needed: 5, active: 4 }.into())));
+        }
+        if let [copy @ Request::Patch(Patch { copy: Some(_), .. })] = request.requests()
+            && let (bytes, max) = (FRAME_HEADER_BYTES + request_bytes(copy), self.welcome.limits.request_bytes as usize)
+            && bytes > max
+        {
+            return drop(responder.send(Err(ServerError::from(VersionLimit::Bytes { bytes, max }).into())));
         }
         let now = self.now();
         if self.pending.is_empty() {

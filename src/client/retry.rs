@@ -270,6 +270,13 @@ impl Client {
                 delay = delay.or(Some(Duration::ZERO));
                 // Boxed, to keep the futures of all other requests small.
                 Box::pin(self.continue_search(request, &mut state)).await;
+            } else if is_copy(request) && matches!(error, Error::Server(ServerError::NotFinalized { .. })) {
+                // Another node may have been upgraded already.
+                let attempts = &mut *state.attempts;
+                attempts.tried_nodes.extend(attempts.last.node);
+                let search = self.find_coordinator(request, &attempts.tried_nodes, state.deadline, timeout);
+                attempts.next_node = Box::pin(search).await;
+                delay = attempts.next_node.map(|_| Duration::ZERO);
             } else if is_quorum_failure {
                 let attempts = &mut *state.attempts;
                 if attempts.tried_nodes.len() > MAX_QUORUM_RETRIES {
@@ -628,6 +635,10 @@ fn is_idempotent(request: &ClientRequest) -> bool {
 /// Returns whether a request is a patch, or a batch of patches.
 fn is_patch(request: &ClientRequest) -> bool {
     matches!(request.requests(), [Request::Patch(_), ..])
+}
+
+fn is_copy(request: &ClientRequest) -> bool {
+    matches!(request.requests(), [Request::Patch(patch)] if patch.copy.is_some())
 }
 
 /// Returns whether an error is a reason to try another node.

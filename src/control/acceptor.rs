@@ -20,7 +20,7 @@ use sloop_runtime::net::inbound::{Accepted, Caller};
 use sloop_runtime::net::slots::{ConnectionSlots, Slot};
 use sloop_runtime::net::{MAX_CLIENT_REQUESTS, MAX_PEER_REQUESTS};
 use sloop_tls::{Socket, Transport};
-use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
+use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{
     ConnectionKind, Features, Handshake, HandshakeReply, Limits, MAX_HANDSHAKE_BYTES, SUPPORTED_VERSIONS, VersionRange,
     Welcome, encode_handshake_reply,
@@ -246,12 +246,17 @@ impl Acceptor {
         slot: Slot,
         peer: SocketAddr,
     ) -> Result<(), AcceptError> {
-        let welcome = self.welcome(handshake, slot.core());
-        let features = welcome.features;
+        let mut welcome = self.welcome(handshake, slot.core());
+        let token = TokenHash::of(handshake.token.as_bytes());
+        let is_admin = self.node.authenticator.borrow().authenticate(&token).is_ok_and(|access| access.is_admin());
+        // To a worker, the feature only means larger frames.
+        let features = if is_admin { welcome.features } else { Features(welcome.features.0 & !Features::COPIES.0) };
+        if features.contains(Features::COPIES) {
+            welcome.limits.request_bytes = welcome.limits.response_bytes;
+        }
         timeout(STARTUP_WAIT_TIMEOUT, self.node.wait_until_serving()).await.map_err(|_| AcceptError::Timeout)?;
         handshake::send(&mut socket, &encode_reply(&Ok(welcome))).await?;
-        let caller = Caller::Client(TokenHash::of(handshake.token.as_bytes()));
-        self.pass_to_worker(socket, buffer, (peer, slot, caller), features)
+        self.pass_to_worker(socket, buffer, (peer, slot, Caller::Client(token)), features)
     }
 
     /// Authenticates another node, and dispatches its connection by kind. Only then does the connection take a slot, so
@@ -335,8 +340,7 @@ impl Acceptor {
         let bytes = |max: usize| u32::try_from(max).expect("a frame is far below 4 GiB");
         let (features, request_bytes, in_flight) = match handshake.kind {
             ConnectionKind::Client => {
-                let features = handshake.features.intersection(Features::CLIENT);
-                (features, features.max_request_bytes(), MAX_CLIENT_REQUESTS)
+                (handshake.features.intersection(Features::CLIENT), MAX_REQUEST_FRAME_BYTES, MAX_CLIENT_REQUESTS)
             }
             ConnectionKind::Peer | ConnectionKind::Membership | ConnectionKind::Gossip => (
                 handshake.features.intersection(self.node.identity.features()),

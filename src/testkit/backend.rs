@@ -200,7 +200,7 @@ impl Backend {
             salt: cores.salt,
             partitions: DEFAULT_PARTITIONS,
             limits: Limits {
-                request_bytes: Features::CLIENT.max_request_bytes() as u32,
+                request_bytes: MAX_RESPONSE_FRAME_BYTES as u32,
                 response_bytes: MAX_RESPONSE_FRAME_BYTES as u32,
                 in_flight: 64,
             },

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_replication::admission::queueing_delay::QueueingDelay;
-use sloop_wire::handshake::{
-    Features, Handshake, HandshakeReply, SUPPORTED_VERSIONS, Token, Welcome, encode_handshake_reply,
-};
+use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
+use sloop_wire::handshake::{Handshake, HandshakeReply, SUPPORTED_VERSIONS, Token, Welcome, encode_handshake_reply};
 use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, ServerError};
 use sloop_wire::transfer::{UploadTracker, encode_progress, partial_frame};
 use sloop_wire::types::{CoreId, Instant, NodeId};
@@ -68,9 +67,7 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, backend: S
         let now = Instant(0) + connected_at.elapsed();
         let mut requests = Vec::new();
         let frame_error = loop {
-            match next_frame(&mut buffer, Features::CLIENT.max_request_bytes(), |frame| {
-                (frame.id, decode_request(frame))
-            }) {
+            match next_frame(&mut buffer, MAX_RESPONSE_FRAME_BYTES, |frame| (frame.id, decode_request(frame))) {
                 Ok(Some(request)) => requests.push(request),
                 Ok(None) => break None,
                 Err(error) => break Some(error),

@@ -17,7 +17,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codec::{DecodeError, Reader, Result, put_bytes16, put_text, put_variant, unknown_tag};
 use super::error::{get_error, put_error};
-use crate::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use crate::limits::MAX_NODE_NAME_BYTES;
 use crate::message::{ClientResponse, Outcome, ReadResult, Reply, ServerError};
 use crate::types::{ClusterId, CoreId, LengthError};
@@ -82,7 +81,7 @@ impl Features {
     /// The node can look up a patch, says that nothing was written when it refuses a write, and announces a graceful
     /// shutdown before it closes the connection.
     pub const LOOKUP: Features = Features(32);
-    /// Patches that restore the copy of a key, and request frames as large as responses.
+    /// Patches that restore the copy of a key. An administrator may then send frames as large as responses.
     pub const COPIES: Features = Features(128);
     /// All features of a client's connection.
     pub const CLIENT: Features = Features(
@@ -103,11 +102,6 @@ impl Features {
     /// Whether all features of `required` are set.
     pub fn contains(self, required: Features) -> bool {
         self.intersection(required) == required
-    }
-
-    /// Returns the size in bytes of the largest request frame that a client with these features may send.
-    pub fn max_request_bytes(self) -> usize {
-        if self.contains(Features::COPIES) { MAX_RESPONSE_FRAME_BYTES } else { MAX_REQUEST_FRAME_BYTES }
     }
 
     /// Returns a response as a client with only these features gets it, or `None` if it needs no change.

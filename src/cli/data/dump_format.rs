@@ -198,7 +198,6 @@ pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
     };
     let mut values: Vec<SavedValue> = siblings.into_iter().map(value).collect::<Result<_, String>>()?;
     values.extend(fields_expire_at_millis.map(WallTime).map(SavedValue::key_ttl));
-    SavedValue::validate_all(&key, &values)?;
     Ok(Line::Key(key, values))
 }
 

@@ -29,7 +29,7 @@ impl BackgroundReader {
         thread::Builder::new().name("input".to_owned()).spawn(move || {
             let mut batch = vec![];
             loop {
-                let line = dump.next_line().and_then(|line| dump.check_expiry_times(line));
+                let line = dump.next_line().and_then(|line| dump.check(line));
                 let is_last = matches!(line, Ok(Line::Trailer { .. }) | Err(_));
                 batch.push(line);
                 let may_block = !dump.reader.buffer().trim_ascii_start().contains(&b'\n');
@@ -111,9 +111,10 @@ impl<R: Read> DumpReader<R> {
         Ok(line)
     }
 
-    /// Rejects a time in seconds, or a duration, which would delete the key as expired. People write those by hand.
-    fn check_expiry_times(&self, line: Line) -> Result<Line, CliError> {
-        let Line::Key(_, values) = &line else { return Ok(line) };
+    /// Rejects the mistakes in a line that was written by hand. A time in seconds would delete its key as expired.
+    fn check(&self, line: Line) -> Result<Line, CliError> {
+        let Line::Key(key, values) = &line else { return Ok(line) };
+        SavedValue::validate_all(key, values).map_err(|reason| self.error(&reason))?;
         match values.iter().filter_map(|saved| saved.expires_at).find(|time| time.0 < MIN_EXPIRY_MS) {
             Some(WallTime(time)) => Err(self.error(&format!(
                 "the expiry time {time} is before 1974: give it in milliseconds since 1970, not in seconds, or leave \

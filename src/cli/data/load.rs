@@ -8,21 +8,22 @@
 //! A cursor is saved only after all keys before it have been written, so a load that is killed never skips a change.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
+use std::{fmt, mem};
 
 use argh::FromArgs;
 use serde_json::json;
 use sloop_client::{Client, Key, ServerError};
+use sloop_wire::ring::Ring;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::cursor_file::CursorFile;
 use super::dump_format::{Line, SavedValue};
 use super::dump_reader::{BackgroundReader, DumpReader};
-use super::load_key::{Effect, Keep, load_key};
+use super::load_key::{Effect, have_versions, load_key};
 use super::manifest::Manifest;
 use super::mirror::check_target;
 use super::retry::{Retries, with_retries};
@@ -112,6 +113,16 @@ impl Load {
     }
 }
 
+/// Which keys of the cluster a load leaves alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Keep {
+    Nothing,
+    /// Those that have a value.
+    Values,
+    /// Those that have a value, or a tombstone on a replica. The ring is the cluster's.
+    Writes(Ring),
+}
+
 /// The result of a load.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LoadStats {
@@ -122,12 +133,16 @@ pub(super) struct LoadStats {
     deleted: u64,
     /// Number of values that were skipped because they had expired.
     expired: u64,
-    /// Keys that exceed the limits of a write. A dump can contain them, because concurrent writes on different nodes
-    /// can push a key over those.
+    /// Keys that exceed a limit, each with the reason. Concurrent writes on different nodes can push a key over one.
     oversized_keys: Vec<String>,
 }
 
 impl LoadStats {
+    fn refuse(&mut self, key: &Key, reason: &str) {
+        self.keys += 1;
+        self.oversized_keys.push(format!("\nkey {key}: {reason}"));
+    }
+
     /// Fails if some keys could not be written.
     pub(super) fn check(&self) -> Result<(), CliError> {
         if self.oversized_keys.is_empty() {
@@ -136,13 +151,9 @@ impl LoadStats {
         let named = &self.oversized_keys[..self.oversized_keys.len().min(MAX_REPORTED_KEYS)];
         let more = match self.oversized_keys.len() - named.len() {
             0 => String::new(),
-            more => format!(" and {more} more"),
+            more => format!("\nand {more} more"),
         };
-        Err(CliError::failure(format!(
-            "{self}. These keys were not loaded, because only a token with the admin permission may restore that \
-             many values: {}{more}",
-            named.join(", ")
-        )))
+        Err(CliError::failure(format!("{self}. These keys were not loaded:{}{more}", named.concat())))
     }
 }
 
@@ -275,10 +286,40 @@ impl Loader {
         dump: &mut DumpReader<impl Read>,
         mut is_wanted: impl FnMut(&Key) -> bool,
     ) -> Result<(), CliError> {
+        let (mut batch, mut bytes) = (vec![], 0);
         while let Some((key, values)) = dump.next_key()? {
-            if is_wanted(&key) {
-                self.throttle.admit(&key, &values).await;
+            if !is_wanted(&key) {
+                continue;
+            }
+            self.throttle.admit(&key, &values).await;
+            if !matches!(self.keep, Keep::Writes(_)) {
                 self.write(key, values).await?;
+                continue;
+            }
+            bytes += values.iter().map(SavedValue::bytes).sum::<usize>();
+            batch.push((key, values));
+            if batch.len() == MAX_IN_FLIGHT_KEYS || bytes >= MAX_IN_FLIGHT_BYTES {
+                self.write_unwritten(mem::take(&mut batch)).await?;
+                bytes = 0;
+            }
+        }
+        self.write_unwritten(batch).await
+    }
+
+    /// Writes those keys of which no replica has a version. Asking the replicas takes new connections, which the keys
+    /// of a partition share.
+    async fn write_unwritten(&mut self, mut batch: Vec<(Key, Vec<SavedValue>)>) -> Result<(), CliError> {
+        let Keep::Writes(ring) = self.keep else { return Ok(()) };
+        batch.sort_by_key(|(key, _)| ring.partition(key));
+        for part in batch.chunk_by_mut(|left, right| ring.partition(&left.0) == ring.partition(&right.0)) {
+            let keys = Vec::from_iter(part.iter().map(|(key, _)| key.clone()));
+            let written = Box::pin(with_retries(|| have_versions(&self.client, &keys))).await?;
+            for ((key, values), is_written) in part.iter_mut().zip(written) {
+                if is_written {
+                    self.stats.keys += 1;
+                } else {
+                    self.write(key.clone(), mem::take(values)).await?;
+                }
             }
         }
         Ok(())
@@ -286,6 +327,10 @@ impl Loader {
 
     /// Starts to write a key once the concurrency limits allow it.
     async fn write(&mut self, key: Key, values: Vec<SavedValue>) -> Result<(), CliError> {
+        if let Err(reason) = SavedValue::validate_all(&key, &values) {
+            self.stats.refuse(&key, &reason);
+            return Ok(());
+        }
         while self.in_flight.len() >= MAX_IN_FLIGHT_KEYS
             || self.in_flight.values().sum::<usize>() >= MAX_IN_FLIGHT_BYTES
             || self.in_flight.contains_key(&key)
@@ -294,7 +339,7 @@ impl Loader {
         }
         self.in_flight.insert(key.clone(), values.iter().map(SavedValue::bytes).sum());
         let client = self.client.clone();
-        let keep = self.keep;
+        let keep = self.keep != Keep::Nothing;
         self.writes.spawn(async move {
             let loaded = Box::pin(load_key(&client, &key, values, keep)).await;
             (key, loaded)
@@ -316,8 +361,7 @@ impl Loader {
                 Ok(())
             }
             Err(sloop_client::Error::Server(ServerError::VersionLimit(_))) => {
-                self.stats.keys += 1;
-                self.stats.oversized_keys.push(key.to_string());
+                self.stats.refuse(&key, "only a token with the admin permission may restore that many values");
                 Ok(())
             }
             Err(error @ sloop_client::Error::Server(ServerError::ReplyTooLarge { .. })) => Err(key_error(&key, &error)),
@@ -333,12 +377,12 @@ mod tests {
     #[test]
     fn error_lists_first_oversized_keys() {
         let loaded = |count: u32| {
-            let oversized_keys = (0..count).map(|key| format!("k{key}")).collect();
+            let oversized_keys = (0..count).map(|key| format!("\nk{key}")).collect();
             LoadStats { keys: 30, written: 30, oversized_keys, ..LoadStats::default() }
         };
         assert!(loaded(0).check().is_ok());
         let message = |count| loaded(count).check().unwrap_err().message;
-        assert!(message(2).ends_with("that many values: k0, k1"), "{}", message(2));
-        assert!(message(23).ends_with("k18, k19 and 3 more"), "{}", message(23));
+        assert!(message(2).ends_with("not loaded:\nk0\nk1"), "{}", message(2));
+        assert!(message(23).ends_with("\nk19\nand 3 more"), "{}", message(23));
     }
 }

@@ -2,23 +2,12 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use sloop_client::{Client, Entry, Error, Key, Operation, OperationId, Result, ServerError, WriteResult};
-use sloop_wire::limits::MAX_VERSION_SET_BYTES;
+use sloop_client::{Client, Entry, Error, Key, Operation, OperationId, ReplicaState, Result, ServerError, WriteResult};
 use sloop_wire::message::{KeyCopy, Patch, SavedValue};
 use sloop_wire::types::WallTime;
 
 use super::dump_format;
 use super::retry::{Retries, with_retries};
-
-/// Which keys of the cluster a load leaves alone.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Keep {
-    Nothing,
-    /// Those that have a value.
-    Values,
-    /// Those that have a value, or a tombstone on any replica.
-    Writes,
-}
 
 /// What a load has done to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,24 +19,19 @@ pub(super) enum Effect {
 }
 
 /// Replaces the values of a key with the unexpired ones among `values`, and returns how many have expired. The cluster
-/// decides that, because the local clock may be wrong.
+/// decides that, because the local clock may be wrong. With `keep`, a key that has a value is left alone.
 pub(super) async fn load_key(
     client: &Client,
     key: &Key,
     mut values: Vec<SavedValue>,
-    keep: Keep,
+    keep: bool,
 ) -> Result<(Effect, u64)> {
     // The sort is stable, so siblings keep their order.
     values.sort_by(|left, right| left.field.cmp(&right.field));
     let mut expired = 0;
     let mut entry = with_retries(|| client.get(key)).await?;
     loop {
-        let is_kept = match keep {
-            Keep::Nothing => false,
-            Keep::Values => !entry.is_absent(),
-            Keep::Writes => !entry.is_absent() || with_retries(|| has_versions(client, &entry)).await?,
-        };
-        if is_kept || dump_format::values(&entry) == values {
+        if (keep && !entry.is_absent()) || dump_format::values(&entry) == values {
             return Ok((Effect::Unchanged, expired));
         }
         match write(client, &entry, &values).await {
@@ -65,14 +49,17 @@ pub(super) async fn load_key(
     }
 }
 
-/// Returns whether any replica has a version of the key. Fails unless a read quorum of them responds.
-async fn has_versions(client: &Client, entry: &Entry) -> Result<bool> {
-    let replicas = client.replica_states(entry.key()).await?;
-    let (copies, failures): (Vec<_>, Vec<_>) = replicas.into_iter().map(|it| it.versions).partition(Result::is_ok);
-    if copies.len() < entry.quorum_report().required.into() {
-        failures.into_iter().try_for_each(|failure| failure.map(drop))?;
-    }
-    Ok(copies.iter().flatten().any(|copy| !copy.versions.is_empty()))
+/// Returns for each of `keys`, which belong to one partition, whether a replica has any version of it. Fails unless a
+/// majority of them responds.
+pub(super) async fn have_versions(client: &Client, keys: &[Key]) -> Result<Vec<bool>> {
+    let has_versions = |replicas: Vec<ReplicaState>| {
+        let (copies, failures): (Vec<_>, Vec<_>) = replicas.into_iter().map(|it| it.versions).partition(Result::is_ok);
+        if copies.len() <= failures.len() {
+            failures.into_iter().try_for_each(|failure| failure.map(drop))?;
+        }
+        Ok(copies.iter().flatten().any(|copy| !copy.versions.is_empty()))
+    };
+    client.replica_states_in_partition(keys).await?.into_iter().map(has_versions).collect()
 }
 
 fn has_expired(values: &[SavedValue], now: WallTime) -> bool {
@@ -103,12 +90,11 @@ async fn write(client: &Client, entry: &Entry, values: &[SavedValue]) -> Result<
             send(id, || expires_at.map_or_else(put, |time| put().expires_at(time))).await
         }
         _ => {
-            let is_large = copy.bytes() > MAX_VERSION_SET_BYTES;
             let patch = Patch { copy: Some(Box::new(copy)), ..Patch::new(key.clone(), vec![]) };
             let restore = |is_restore| client.raw_patch(Patch { is_restore, ..patch.clone() });
-            match send(id.clone(), || restore(is_large)).await {
+            match send(id.clone(), || restore(false)).await {
                 // Only a key that concurrent writes had pushed over the limits needs the admin permission.
-                Err(limit @ Error::Server(ServerError::VersionLimit(_))) if !is_large => {
+                Err(limit @ Error::Server(ServerError::VersionLimit(_))) => {
                     let is_forbidden = |error: &Error| matches!(error, Error::Server(ServerError::Forbidden { .. }));
                     send(id, || restore(true)).await.map_err(|error| if is_forbidden(&error) { limit } else { error })
                 }
@@ -118,7 +104,7 @@ async fn write(client: &Client, entry: &Entry, values: &[SavedValue]) -> Result<
     }
 }
 
-/// Repeats a write until it is acknowledged.
+/// Repeats a write until it is acknowledged. It is strict, because the next load of the key must be able to read it.
 async fn send(id: Option<OperationId>, write: impl Fn() -> Operation<WriteResult>) -> Result<()> {
     let mut retries = Retries::default();
     loop {
@@ -127,7 +113,7 @@ async fn send(id: Option<OperationId>, write: impl Fn() -> Operation<WriteResult
             Some(id) => write().operation_id(id.clone()),
             None => write(),
         };
-        match attempt.await {
+        match attempt.strict().await {
             Ok(_) => return Ok(()),
             Err(error) => retries.wait(error).await?,
         }

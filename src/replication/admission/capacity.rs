@@ -24,7 +24,8 @@ pub(crate) fn check_request(state: &ShardState, request: &Request) -> Result<(),
     // Linearizable writes that wait for a majority must leave room for ordinary ones, which need none.
     let is_linearizable = request.key().is_some_and(Key::is_linearizable);
     let pending_bytes = if is_linearizable { state.pending_proposal_bytes } else { state.pending_write_bytes };
-    if request.value_bytes() > MAX_PENDING_WRITE_BYTES.saturating_sub(pending_bytes) {
+    // The copy of a key may exceed the limit by itself, and then runs alone.
+    if pending_bytes > 0 && request.value_bytes() > MAX_PENDING_WRITE_BYTES.saturating_sub(pending_bytes) {
         return Err(Refusal::Pending);
     }
     check(state, is_listing)

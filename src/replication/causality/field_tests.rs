@@ -189,6 +189,16 @@ fn copy_replaces_what_was_read_and_keeps_concurrent_adds() {
 }
 
 #[test]
+fn copies_cannot_pile_up_siblings() {
+    let [mut a] = replicas();
+    let too_many = |result| matches!(result, Err(ServerError::VersionLimit(VersionLimit::Siblings { .. })));
+    assert!(too_many(a.restore(10, &["f=1"; 101].join(" "), a.context())));
+    let empty = a.context();
+    a.restore(10, &format!("f=1 {}", ["=1"; 100].join(" ")), empty.clone()).unwrap();
+    assert!(too_many(a.restore(20, "f=2 =2", empty)));
+}
+
+#[test]
 fn copy_that_two_coordinators_restore_shows_its_siblings_and_counts_once() {
     let [mut a, mut b] = replicas();
     a.patch(10, "n+100");

@@ -3,7 +3,7 @@
 //! The write is a put of the first value with the writer's context, or a delete if the copy has only fields. That version
 //! is the receipt. The other values follow it with the same timestamp and higher dots, which keeps their order.
 
-use sloop_wire::limits::MAX_SIBLINGS;
+use sloop_wire::limits::{MAX_RESTORED_FIELDS, MAX_RESTORED_SIBLINGS, MAX_SIBLINGS};
 use sloop_wire::message::{Expiry, SavedValue, ServerError, VersionLimit, parse_integer};
 use sloop_wire::types::{Dot, OperationId};
 
@@ -30,10 +30,6 @@ impl VersionSet {
         let written_at = write.written_at;
         for expires_at in values.iter().filter_map(|saved| saved.expires_at) {
             Expiry::At(expires_at).resolve(written_at.max(environment.expired_by))?;
-        }
-        let siblings = values.iter().filter(|saved| saved.field.is_none()).count();
-        if siblings > MAX_SIBLINGS && !patch.is_restore {
-            return Err(VersionLimit::Siblings { siblings, max: MAX_SIBLINGS }.into());
         }
 
         let mut values = values.iter().peekable();
@@ -66,6 +62,9 @@ impl VersionSet {
                     if environment.version >= ClusterVersion::FIFTH {
                         let base = Sum { start: Sum::BASE, started_at: written_at, total: count.into() };
                         (value, extras.marker) = (Some(Default::default()), Some(Box::new(Marker::Sum(base))));
+                    } else if saved.expires_at.is_some() {
+                        let (needed, active) = (ClusterVersion::FIFTH.0, environment.version.0);
+                        return Err(ServerError::NotFinalized { needed, active });
                     } else {
                         let rest = &old_counters[old_counters.partition_point(|old| old.field() < Some(field))..];
                         let same = rest.iter().take_while(|old| old.field() == Some(field));
@@ -88,7 +87,23 @@ impl VersionSet {
         let VersionSet { history, versions, .. } = &mut after;
         versions.retain(|version| !is_replaced(history, version));
         versions.sort_by_key(|version| version.dot);
+        after.check_siblings(patch.is_restore)?;
         self.check_field_limits(&after, patch.is_restore)?;
         Ok(AppliedPatch { versions: after, receipt, last: dot, replicas_read: None })
+    }
+
+    /// Checks the number of siblings of the key, and of each field.
+    fn check_siblings(&self, is_restore: bool) -> Result<(), VersionLimit> {
+        let values = self.with_values().filter(|(version, _)| !version.is_counter());
+        let mut fields = Vec::from_iter(values.map(|(version, _)| version.field()));
+        fields.sort_unstable();
+        for same in fields.chunk_by(|left, right| left == right) {
+            let restored = if same[0].is_some() { MAX_RESTORED_FIELDS } else { MAX_RESTORED_SIBLINGS };
+            let max = if is_restore { restored } else { MAX_SIBLINGS };
+            if same.len() > max {
+                return Err(VersionLimit::Siblings { siblings: same.len(), max });
+            }
+        }
+        Ok(())
     }
 }

@@ -161,6 +161,11 @@ impl Access {
         self.is_unrestricted
     }
 
+    /// Returns whether the token has the `admin` permission.
+    pub fn is_admin(&self) -> bool {
+        self.grant.permissions.has(Permission::Admin)
+    }
+
     /// Checks that the token may write a key. This can be called before the value has been received.
     pub fn check_write(&self, key: &Key) -> Result<(), ServerError> {
         self.require(Permission::Write)?;

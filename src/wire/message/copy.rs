@@ -74,10 +74,11 @@ impl SavedValue {
             if *is_counter && parse_integer(value.as_bytes()).is_none() {
                 return Err(format!("the counter {name:?} is not an integer of 64 bits"));
             }
-            counters.extend(is_counter.then_some(name));
+            counters.extend((*is_counter || name.is_empty()).then_some(name));
         }
         counters.sort_unstable();
         match counters.windows(2).find(|pair| pair[0] == pair[1]) {
+            Some([name, _]) if name.is_empty() => Err("the key has two TTLs".to_owned()),
             Some(pair) => Err(format!("the key has the counter {:?} twice", pair[0])),
             None => Ok(()),
         }

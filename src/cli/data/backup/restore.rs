@@ -13,8 +13,7 @@ use super::{chain, file, revisions};
 use crate::command::{CliError, CommandOutput, confirm, print_stderr};
 use crate::config::parse_rate;
 use crate::data::dump_reader::DumpReader;
-use crate::data::load::Loader;
-use crate::data::load_key::Keep;
+use crate::data::load::{Keep, Loader};
 use crate::data::manifest::Manifest;
 use crate::data::partitions::Partitions;
 use crate::data::retry::with_retries;
@@ -56,15 +55,15 @@ impl Restore {
     pub(super) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let requested =
             format::parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
+        let ring = self.ring(&client).await?;
         let keep = match (self.keep, &self.partitions) {
-            (_, Some(_)) => Keep::Writes,
+            (_, Some(_)) => Keep::Writes(ring),
             (true, None) => Keep::Values,
             (false, None) => Keep::Nothing,
         };
         if self.prune && keep != Keep::Nothing {
             return Err(CliError::usage("--prune makes the cluster equal to the backup: omit --keep and --partitions"));
         }
-        let ring = self.ring(&client).await?;
         let mut dump = DumpReader::open(file::open(&self.path)?)?;
         let mut chain = vec![];
         if file::is_regular(&self.path) {
@@ -129,8 +128,10 @@ impl Restore {
 
     /// Fails if `--prune` would delete keys that the backup has merely missed.
     fn check_is_whole(&self, manifest: &Manifest) -> Result<(), CliError> {
-        if self.prune && (manifest.quorum.is_some() || !manifest.skipped.is_empty()) {
-            return Err(CliError::failure("this backup may lack keys, so nothing was pruned: omit --prune"));
+        // A backup has one of these, but a compressed dump does not say which keys it covers.
+        let has_scope = manifest.revision_floor.is_some() || !manifest.prefix.is_empty();
+        if self.prune && (!has_scope || manifest.quorum.is_some() || !manifest.skipped.is_empty()) {
+            return Err(CliError::failure("this file may lack keys, so nothing was pruned: omit --prune"));
         }
         Ok(())
     }

@@ -15,8 +15,7 @@ use super::rotation::Rotation;
 use super::*;
 use crate::data::dump_format::SavedValue;
 use crate::data::dump_reader::DumpReader;
-use crate::data::load::Loader;
-use crate::data::load_key::Keep;
+use crate::data::load::{Keep, Loader};
 use crate::data::partitions::Partitions;
 
 /// A backup before compression. Old backups must stay readable.
@@ -405,6 +404,19 @@ async fn restores_keys_that_merges_pushed_over_the_limits() {
     }
 }
 
+#[tokio::test]
+async fn key_beyond_a_limit_does_not_keep_the_others_from_being_restored() {
+    let (_node, client) = start_node().await;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("backup");
+    let line = |key, count| format!(r#"{{"key":"{key}","siblings":[{}]}}"#, vec![r#"{"value":"1"}"#; count].join(","));
+    let lines = [dump_format::header(Manifest::default()), line("huge", 3_201), line("small", 1)];
+    fs::write(&path, compress(&format!("{}\n{{\"keys\":2}}\n", lines.join("\n")))).unwrap();
+    let error = restore(&client, &path, &[]).await.unwrap_err().message;
+    assert!(error.contains("huge") && error.ends_with("3201 siblings, but the limit is 3200"), "{error}");
+    assert!(client.get("huge").await.unwrap().is_absent() && !client.get("small").await.unwrap().is_absent());
+}
+
 async fn create_with(client: &Client, path: &Path, options: &[&str]) -> Result<String, CliError> {
     let create = Create::from_args(&["create"], &[&[path.to_str().unwrap()], options].concat()).unwrap();
     Ok(String::from_utf8(create.execute(client.clone()).await?.output.0).unwrap())
@@ -472,7 +484,11 @@ async fn prune_makes_a_cluster_equal_to_a_backup() {
     create_with(&from, &weak, &["--quorum", "1"]).await.unwrap();
     to.put_many(["same", "stale", "other", "=other"].map(|key| (key, "0"))).await;
 
-    assert!(restore(&to, &weak, &["--yes", "--prune"]).await.unwrap_err().message.contains("may lack keys"));
+    let dump = dir.path().join("dump");
+    fs::write(&dump, compress("{\"sloop\":\"dump\",\"format\":1}\n{\"keys\":0}\n")).unwrap();
+    for path in [&weak, &dump] {
+        assert!(restore(&to, path, &["--yes", "--prune"]).await.unwrap_err().message.contains("may lack keys"));
+    }
     assert_eq!(restore(&to, &part, &["--keep", "--prune"]).await.unwrap_err().code, 2);
     let output = restore(&to, &part, &["--yes", "--prune"]).await.unwrap();
     assert!(output.ends_with("; 1 were deleted\n") && to.get("stale").await.unwrap().is_absent(), "{output}");

@@ -18,7 +18,7 @@ use sloop_replication::codec::peer::encode_peer_error;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::ring::View;
 use sloop_tls::Session;
-use sloop_wire::frame::{CorrelationId, Frame};
+use sloop_wire::frame::{CorrelationId, Frame, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::Features;
 use sloop_wire::message::{ClientResponse, Request, ServerError};
 use sloop_wire::types::{Instant, NodeId};
@@ -163,7 +163,8 @@ impl Connection {
         let Accepted { socket, tls, leftover, peer, slot, caller, features } = accepted;
         let protocol = Protocol::new(caller, features, slot.id(), peer);
         let limits = protocol.limits();
-        let frame_bytes = limits.frame_bytes.max(features.max_request_bytes());
+        let frame_bytes =
+            if features.contains(Features::COPIES) { MAX_RESPONSE_FRAME_BYTES } else { limits.frame_bytes };
         let mut stream = Stream::new(now, socket, tls, &leftover, frame_bytes, IDLE_BUFFER_BYTES)?;
         let mut tenant = slot.tenant();
         match protocol {

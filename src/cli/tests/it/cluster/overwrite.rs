@@ -64,7 +64,8 @@ fn key_with_too_many_bytes_of_siblings_is_named_and_can_be_replaced() {
 #[ignore = "stress"]
 fn key_that_exceeds_an_ordinary_request_is_loaded_in_one_write() {
     let cluster = TestCluster::new(4, &[]);
-    let siblings = ["c", "a", "b"].map(|letter| format!(r#"{{"value":"{}"}}"#, letter.repeat(8 << 20))).join(",");
+    let siblings =
+        ["c", "a", "b", "e", "d"].map(|letter| format!(r#"{{"value":"{}"}}"#, letter.repeat(8 << 20))).join(",");
     let dump =
         format!("{{\"sloop\":\"dump\",\"format\":1}}\n{{\"key\":\"big\",\"siblings\":[{siblings}]}}\n{{\"keys\":1}}\n");
     let path = cluster.path("dump");

@@ -15,7 +15,7 @@ pub(super) fn parse_path<P: From<String>>(text: &str) -> Result<P, String> {
     let first = text.split('/').next().unwrap_or(text);
     let problem = if first.starts_with(['~', '$']) {
         format!("no shell has expanded {first}: give the full path")
-    } else if first.contains(':') && !has_time_of_day(first) {
+    } else if first.contains(':') && !has_time_of_day(first) && !Path::new(text).is_file() {
         "this is a URL or a remote path, but sloop only uses local files: give a path, and copy the data with another \
          tool. A backup can be piped, as in `sloop backup create - | aws s3 cp - URL`"
             .to_owned()

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::cursor_file::SavedCursor;
 use super::manifest::{Manifest, Route};
+use super::mirror::start_id;
 use super::retry::{RETRY_DELAY, Retries, cluster_id};
 use super::run::{CommandResult, Output, run, unmatched_prefix_note};
 use super::{cursor_file, dump_format};
@@ -70,14 +71,14 @@ impl Changes {
         mut out: Output<impl Write>,
         stop: impl Future<Output = ()>,
     ) -> Result<CommandResult, CliError> {
-        let SavedCursor { cursor: mut start, target } =
+        let SavedCursor { cursor: mut start, target, .. } =
             self.cursor_file.as_deref().map(cursor_file::read).transpose()?.unwrap_or_default();
         if start.is_empty() && self.from_now {
             start = ListChanges::NOW.to_owned();
         }
         let prefix = prefix(&self.prefix, self.hex)?;
         let lists_keys = start.is_empty();
-        let route = Route { source: cluster_id(&client).await?.to_string(), target };
+        let route = Route { source: cluster_id(&client).await?.to_string(), target, start: start_id(&start)? };
         let mut feed = client.changes(prefix.clone()).after(start);
         let mut stop = pin!(stop);
         let mut keys = 0;

@@ -1,7 +1,7 @@
 //! The file that holds a cursor of the change feed. `sloop load` writes it, and `sloop changes` reads it.
 //!
 //! The first line is the cursor. A second one, `target=CLUSTER[/PREFIX]` in hexadecimal, may name the copy that has the
-//! changes before it.
+//! changes before it, and a third, `start=ID`, the start of the input that it came from.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -14,12 +14,14 @@ use crate::files::read_text;
 const MAX_FILE_BYTES: u64 = 1_024 * 1_024;
 
 const TARGET_TAG: &str = "target=";
+const START_TAG: &str = "start=";
 
 /// The contents of a cursor file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct SavedCursor {
     pub(super) cursor: String,
     pub(super) target: Option<String>,
+    pub(super) start: Option<String>,
 }
 
 /// Returns the saved cursor, which is empty if there is no file.
@@ -35,10 +37,12 @@ pub(super) fn read(path: &Path) -> Result<SavedCursor, CliError> {
             "{path} is empty, so changes would be missed: put the last cursor back, or delete the file and start over \
              with an empty copy"
         ))),
-        [cursor] => Ok(SavedCursor { cursor: cursor.to_owned(), target: None }),
-        [cursor, target] if target.starts_with(TARGET_TAG) => {
-            Ok(SavedCursor { cursor: cursor.to_owned(), target: Some(target[TARGET_TAG.len()..].to_owned()) })
-        }
+        [cursor] => Ok(SavedCursor { cursor: cursor.to_owned(), ..SavedCursor::default() }),
+        [cursor, target, start] if target.starts_with(TARGET_TAG) && start.starts_with(START_TAG) => Ok(SavedCursor {
+            cursor: cursor.to_owned(),
+            target: Some(target[TARGET_TAG.len()..].to_owned()),
+            start: Some(start[START_TAG.len()..].to_owned()),
+        }),
         _ => Err(CliError::usage(format!("{path} is not a cursor file, which has one cursor and no other text"))),
     }
 }
@@ -49,12 +53,14 @@ pub(super) struct CursorFile {
     saved: SavedCursor,
     /// The copy that is being written.
     target: String,
+    /// The start of the input that is being loaded, or nothing if it names none.
+    start: String,
     _lock: File,
 }
 
 impl CursorFile {
     /// Locks `PATH.lock`, because the file itself is replaced by every save.
-    pub(super) fn open(path: &Path, target: String) -> Result<CursorFile, CliError> {
+    pub(super) fn open(path: &Path, target: String, start: String) -> Result<CursorFile, CliError> {
         let lock_path = path.with_added_extension("lock");
         let lock = File::create(&lock_path).map_err(CliError::for_path(&lock_path))?;
         lock.try_lock().map_err(|error| match error {
@@ -63,16 +69,16 @@ impl CursorFile {
             }
             TryLockError::Error(error) => CliError::for_path(&lock_path)(error),
         })?;
-        Ok(CursorFile { path: path.to_owned(), saved: read(path)?, target, _lock: lock })
+        Ok(CursorFile { path: path.to_owned(), saved: read(path)?, target, start, _lock: lock })
     }
 
-    pub(super) fn saved_target(&self) -> Option<&str> {
-        self.saved.target.as_deref()
+    pub(super) fn saved(&self) -> &SavedCursor {
+        &self.saved
     }
 
     /// Replaces the cursor atomically and durably, unless it is unchanged.
     pub(super) fn save(&mut self, cursor: String) -> Result<(), CliError> {
-        let new = SavedCursor { cursor, target: Some(self.target.clone()) };
+        let new = SavedCursor { cursor, target: Some(self.target.clone()), start: Some(self.start.clone()) };
         if new != self.saved {
             self.replace(&new.cursor).map_err(CliError::for_path(&self.path))?;
             self.saved = new;
@@ -83,7 +89,7 @@ impl CursorFile {
     fn replace(&self, cursor: &str) -> io::Result<()> {
         let temp_path = self.path.with_added_extension("tmp");
         let mut temp = File::create(&temp_path)?;
-        writeln!(temp, "{cursor}\n{TARGET_TAG}{}", self.target)?;
+        writeln!(temp, "{cursor}\n{TARGET_TAG}{}\n{START_TAG}{}", self.target, self.start)?;
         temp.sync_all()?;
         fs::rename(temp_path, &self.path)?;
         File::open(Path::new(".").join(&self.path).with_file_name("."))?.sync_all()

@@ -41,6 +41,8 @@ pub(super) struct Route {
     /// The target in the cursor file, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) target: Option<String>,
+    /// Identifies the cursor after which the changes begin.
+    pub(super) start: String,
 }
 
 /// A backup's place in a chain, which consists of a full backup and the incremental ones after it.

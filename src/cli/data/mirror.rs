@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use sloop_client::Client;
+use sloop_wire::message::ListChanges;
 
 use super::cursor_file::CursorFile;
 use super::manifest::{Manifest, Route};
@@ -23,7 +24,7 @@ pub(super) async fn check_target(
     }
     let cluster = cluster_id(client).await?.to_string();
     let target = if prefix.is_empty() { cluster.clone() } else { format!("{cluster}/{}", hex::encode(prefix)) };
-    if let Some(Route { source, target: intended }) = &header.route {
+    if let Some(Route { source, target: intended, .. }) = &header.route {
         // Like any dump, saved changes may roll back their own cluster.
         let file = file.filter(|path| *path != Path::new("-")).unwrap_or(Path::new("/dev/stdin"));
         if *source != cluster {
@@ -36,9 +37,36 @@ pub(super) async fn check_target(
         }
     }
     let Some(path) = save_cursor else { return Ok(None) };
-    let file = CursorFile::open(path, target.clone())?;
-    check_same_copy(file.saved_target(), &target)?;
+    let start = header.route.as_ref().map(|route| &route.start);
+    let file = CursorFile::open(path, target.clone(), start.cloned().unwrap_or_default())?;
+    let saved = file.saved();
+    check_same_copy(saved.target.as_deref(), &target)?;
+    // The input that the cursor came from may be repeated.
+    let continues = |start: &String| {
+        saved.cursor.is_empty() || saved.start.as_ref() == Some(start) || *start == checksum(&saved.cursor)
+    };
+    if !start.is_none_or(continues) {
+        return Err(CliError::usage(format!(
+            "these changes do not begin at the cursor in {0}, so the copy could miss some: run `sloop changes \
+             --cursor-file {0}`, or start an empty copy with a new cursor file",
+            path.display()
+        )));
+    }
     Ok(Some(file))
+}
+
+/// Identifies where the changes after a cursor begin. Without a saved cursor, that differs each time.
+pub(super) fn start_id(cursor: &str) -> Result<String, CliError> {
+    if cursor.is_empty() || cursor == ListChanges::NOW {
+        return Ok(format!("{:016x}", getrandom::u64().map_err(CliError::failure)?));
+    }
+    Ok(checksum(cursor))
+}
+
+fn checksum(cursor: &str) -> String {
+    let mut crc = flate2::Crc::new();
+    crc.update(cursor.as_bytes());
+    format!("{:08x}", crc.sum())
 }
 
 /// Fails if a cursor was saved for another copy. One that names none is adopted.

@@ -739,6 +739,29 @@ async fn cursor_file_without_a_cursor_is_rejected() {
 }
 
 #[tokio::test]
+async fn load_refuses_changes_that_do_not_continue_its_cursor() {
+    let (from, to) = (Shell::start().await, Shell::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("saved");
+    let saved = path.to_str().unwrap();
+    let load = async |text: &str| {
+        let load = Load::from_args(&["load"], &["--save-cursor", saved]).unwrap();
+        load.execute(to.client.clone(), io::Cursor::new(text.to_owned())).await.map(drop)
+    };
+    let mut inputs = vec![];
+    for key in ["a", "b"] {
+        from.put(&[key, "1"]).await.unwrap();
+        inputs.push(from.changes(&["--cursor-file", saved]).await.unwrap());
+        for _ in 0..2 {
+            load(&inputs[inputs.len() - 1]).await.unwrap();
+        }
+    }
+    for text in [inputs.remove(0), from.changes(&[]).await.unwrap(), from.changes(&["--from-now"]).await.unwrap()] {
+        assert!(load(&text).await.unwrap_err().message.contains("do not begin at the cursor"));
+    }
+}
+
+#[tokio::test]
 async fn load_saves_a_cursor_only_after_the_keys_before_it() {
     let shell = Shell::start().await;
     let dir = tempfile::tempdir().unwrap();
@@ -758,7 +781,7 @@ async fn load_saves_a_cursor_only_after_the_keys_before_it() {
     assert_eq!(cursor_file::read(&path).unwrap().cursor, "second");
     assert_eq!(stdout(shell.get(&["a"]).await), "1");
 
-    let _running = cursor_file::CursorFile::open(&path, String::new()).unwrap();
+    let _running = cursor_file::CursorFile::open(&path, String::new(), String::new()).unwrap();
     assert!(shell.load(&words, truncated).await.unwrap_err().contains("another load"));
 }
 

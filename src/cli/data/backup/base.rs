@@ -51,9 +51,10 @@ impl Base {
         };
         let name = old.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let link = chain::new_link(cursor, Some(Parent { id, name }))?;
-        match chain::with_ancestors(&old, contents, read) {
+        let mut is_corrupt = false;
+        match chain::with_ancestors(&old, contents, |path| read(path).inspect_err(|_| is_corrupt = true)) {
             Ok(chain) => Ok(Base { link, chain, keys: Some(keys) }),
-            Err(_) if dir.is_none() => Ok(Base { link, chain: vec![], keys: None }),
+            Err(_) if dir.is_none() && !is_corrupt => Ok(Base { link, chain: vec![], keys: None }),
             Err(error) => Err(error.with_hint(chain::FULL_BACKUP_HINT)),
         }
     }

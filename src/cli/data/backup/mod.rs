@@ -140,6 +140,7 @@ impl Create {
         }
         if prefix.is_empty()
             && manifest.skipped.is_empty()
+            && manifest.quorum.is_none()
             && let Err(error) = client.announce_backup().await
         {
             result.notes.push(format!("the cluster's metrics do not show this backup: {error}"));

@@ -95,7 +95,7 @@ impl Rotation {
                 expired.push(path);
             } else if let Err(error) = self.check_restorable(&path) {
                 self.notes.push(format!("--retain does not count {}: {}", path.display(), error.first_line()));
-            } else {
+            } else if new[0].1.keys == 0 || !is_empty(&path) {
                 retained += 1;
             }
         }
@@ -103,6 +103,10 @@ impl Rotation {
         let mut kept: Vec<PathBuf> = entries.map_err(CliError::for_path(&self.dir))?;
         kept.retain(|path| path.is_file() && !expired.contains(path));
         while let Some(path) = kept.pop() {
+            if let Err(error) = File::open(&path) {
+                self.notes.push(format!("--retain deletes nothing, because {} may need it: {error}", path.display()));
+                return Ok(vec![]);
+            }
             if let Ok(dump) = file::open(&path).and_then(file::read_header)
                 && let Some(parent) = dump.manifest.parent()
             {
@@ -153,11 +157,13 @@ fn read_own_header(path: &Path, cluster: ClusterId) -> Result<Manifest, &'static
 /// Returns whether a chain that starts with `new` can stand in for the backup at `path`. It must have the same prefix
 /// and quorum, and may be empty only if that backup is too.
 fn is_replaced_by(path: &Path, old: &Manifest, new: &Contents) -> bool {
-    let is_empty = || {
-        let first_key = file::open(path).and_then(file::read_header).and_then(|mut dump| dump.next_key());
-        old.parent().is_none() && matches!(first_key, Ok(None))
-    };
-    old.prefix == new.manifest.prefix && old.quorum == new.manifest.quorum && (new.keys > 0 || is_empty())
+    old.prefix == new.manifest.prefix && old.quorum == new.manifest.quorum && (new.keys > 0 || is_empty(path))
+}
+
+/// Returns whether a backup is a full one without keys.
+fn is_empty(path: &Path) -> bool {
+    let dump = file::open(path).and_then(file::read_header);
+    dump.is_ok_and(|mut dump| dump.manifest.parent().is_none() && matches!(dump.next_key(), Ok(None)))
 }
 
 fn is_backup_name(name: &str) -> bool {

@@ -592,3 +592,29 @@ async fn rotation_keeps_the_ancestors_of_what_remains() {
     assert!(output.ends_with(&expected), "{output}");
     assert_eq!(names(dir).len(), 6);
 }
+
+#[tokio::test]
+async fn nightly_chain_ends_so_that_old_backups_can_be_deleted() {
+    let (_node, client) = start_node().await;
+    client.put("a", "1").await.unwrap();
+    let temp = tempfile::tempdir().unwrap();
+    let paths = Vec::from_iter((1..=7).map(|day| temp.path().join(format!("2001-01-0{day}T000000Z"))));
+    create(&client, &paths[0]).await.unwrap();
+    for pair in paths.windows(2) {
+        create_since(&client, &pair[1], &pair[0]).await.unwrap();
+    }
+    create_with(&client, temp.path(), &["--retain", "1", "--since", temp.path().to_str().unwrap()]).await.unwrap();
+    assert_eq!(names(temp.path()).len(), 1);
+}
+
+#[tokio::test]
+async fn empty_backups_do_not_crowd_out_those_with_keys() {
+    let (_node, client) = start_node().await;
+    let temp = tempfile::tempdir().unwrap();
+    let [full, empty] = ["2001-01-01T000000Z", "2001-01-02T000000Z"].map(|name| temp.path().join(name));
+    create(&client, &empty).await.unwrap();
+    client.put("a", "1").await.unwrap();
+    create(&client, &full).await.unwrap();
+    rotate(&client, temp.path(), "2").await.unwrap();
+    assert!(full.exists());
+}

@@ -110,8 +110,6 @@ impl History {
         fs::remove_dir_all(&dir).unwrap();
         copy_dir(&self.last, &dir);
         let path = dir.join(name);
-        let mut data = stored_data(&dir);
-        data.remove(&fs::read(&path).unwrap());
         contents.map_or_else(|| fs::remove_file(&path), |bytes| fs::write(&path, bytes)).unwrap();
 
         let node = self.builder.try_start(FLAGS).unwrap_or_else(|exit| {
@@ -126,7 +124,9 @@ impl History {
             assert!(is_in_tree(name));
             read(&node, LAST_ROUND);
             node.kill();
-            assert!(data.is_subset(&stored_data(&dir)), "a table or blob file was deleted");
+            let mut data = stored_data(&self.last.join(name.iter().take(3).collect::<PathBuf>()));
+            data.remove(&fs::read(self.last.join(name)).unwrap());
+            assert!(data.is_subset(&stored_data(&dir.join("lsm-damaged"))), "a table or blob file was deleted");
             return;
         }
         assert!(read(&node, LAST_ROUND));

@@ -141,7 +141,11 @@ pub fn move_unopenable_trees<E: From<LsmError>>(
             Err(error) if error.is_corruption() => {
                 let to = destination()?;
                 tracing::error!(%error, moved_to = %to.display(), "cannot open a tree: replacing it with an empty one");
-                let moved = fs::rename(&dir, &to).and_then(|()| manifest::sync(&to.join("..")));
+                // fjall still lists the keyspace. A file in its place keeps a new, empty one from getting its ID.
+                let moved = fs::rename(&dir, &to)
+                    .and_then(|()| manifest::sync(&to.join("..")))
+                    .and_then(|()| fs::File::create(&dir)?.sync_all())
+                    .and_then(|()| manifest::sync(&path.join("keyspaces")));
                 moved.map_err(|cause| LsmError::Io { path: dir, cause })?;
                 has_moved = true;
             }

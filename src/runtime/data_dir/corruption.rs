@@ -3,6 +3,7 @@
 //! ```text
 //! damage        the known corruption; replaced atomically, by rename
 //! lsm-damaged/  corrupt trees that have lost keys, until those have been restored from other replicas
+//!   recorded    exists only while `damage` names the partitions of those keys
 //!
 //! body of `damage`: four lists, each `count u32, id u16...`: trees, and suspended, missing and lost partitions
 //! ```
@@ -26,6 +27,7 @@ use crate::entropy;
 const MAGIC: &[u8; 8] = b"SLOOPDMG";
 const FILE: &str = "damage";
 const KEPT_DIR: &str = "lsm-damaged";
+const RECORDED_MARKER: &str = "lsm-damaged/recorded";
 
 /// The known corruption of a node's store.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -66,7 +68,25 @@ impl Corruption {
             put_ids(out, self.missing.iter().map(|partition| partition.0));
             put_ids(out, self.lost.iter().map(|partition| partition.0));
         });
-        write_atomically(&dir.join(FILE), &bytes)
+        let marker = dir.join(RECORDED_MARKER);
+        if !self.has_loss() && marker.exists() {
+            let removed = fs::remove_file(&marker).and_then(|()| fs::File::open(dir.join(KEPT_DIR))?.sync_all());
+            removed.map_err(|cause| io_error("cannot remove", &marker, cause))?;
+        }
+        write_atomically(&dir.join(FILE), &bytes)?;
+        if self.has_loss() && kept_trees(dir).is_some() && !marker.exists() {
+            write_atomically(&marker, b"")?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the directory has recorded a loss of keys that this state, which was read from it, lacks.
+    pub fn is_stale(&self, dir: &Path) -> bool {
+        !self.has_loss() && dir.join(RECORDED_MARKER).exists()
+    }
+
+    fn has_loss(&self) -> bool {
+        !self.missing.is_empty() || !self.lost.is_empty()
     }
 }
 
@@ -122,6 +142,19 @@ pub fn remove_kept_trees(dir: &Path) -> Result<(), DataDirError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn kept_trees_show_a_stale_record_only_while_it_should_name_a_loss() {
+        let temp = tempfile::tempdir().unwrap();
+        let (dir, none) = (temp.path(), Corruption::default());
+        new_kept_tree_path(dir).unwrap();
+        assert!(!none.is_stale(dir), "a crash may come before the record");
+        let loss = Corruption { missing: [Partition(3)].into(), ..Corruption::default() };
+        loss.write(dir).unwrap();
+        assert!(none.is_stale(dir) && !loss.is_stale(dir));
+        none.write(dir).unwrap();
+        assert!(!none.is_stale(dir), "the trees may outlast their repair");
+    }
 
     #[test]
     fn round_trips_and_rejects_flipped_bits() {

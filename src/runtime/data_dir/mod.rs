@@ -244,6 +244,7 @@ impl DataDir {
             return Ok(());
         }
         self.identity.trees = TreeMap::count_for(cores);
+        remove_file(&self.wal_heads_path())?;
         sync_parents(&self.path).map_err(|cause| io_error("cannot sync the parents of", &self.path, cause))?;
         write_atomically(&self.path.join(FIRST_BOOT_MARKER), b"")
     }
@@ -319,6 +320,10 @@ pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), DataDirE
     let tmp_path = path.with_extension("tmp");
     let write = || -> io::Result<()> {
         let mut file = File::create(&tmp_path)?;
+        // `sloop migrate` may run as root. Others cannot change the owner, and need not.
+        if let Ok(old) = fs::metadata(path) {
+            let _ = std::os::unix::fs::fchown(&file, Some(old.uid()), Some(old.gid()));
+        }
         file.write_all(bytes)?;
         file.sync_all()?;
         fs::rename(&tmp_path, path)?;

@@ -167,6 +167,7 @@ fn kept_tree_without_its_record_prevents_startup() {
     let builder = NodeBuilder::new();
     builder.start_with(FLAGS).terminate();
     fs::create_dir_all(builder.data_dir().join("lsm-damaged/tree")).unwrap();
+    fs::write(builder.data_dir().join("lsm-damaged/recorded"), "").unwrap();
     let stderr = builder.expect_failure(FLAGS).stderr;
     assert!(stderr.contains("the file \"damage\" is missing or old"), "{stderr}");
 }

@@ -6,7 +6,7 @@ use sloop_store::wal::SegmentFile;
 use sloop_store::wal::segment::SegmentHeader;
 use sloop_wire::types::CoreId;
 
-use crate::data_dir::corruption::{Corruption, kept_trees};
+use crate::data_dir::corruption::Corruption;
 use crate::data_dir::{DataDir, DataDirError, cluster_file, wal_heads};
 use crate::node::config::Mismatch;
 
@@ -49,6 +49,5 @@ pub(super) fn find_mismatch(
         }
     }
 
-    let is_recorded = !corruption.missing.is_empty() || !corruption.lost.is_empty();
-    Ok((!is_recorded && kept_trees(data_dir.path()).is_some()).then_some(Mismatch::UnrecordedDamage))
+    Ok(corruption.is_stale(data_dir.path()).then_some(Mismatch::UnrecordedDamage))
 }

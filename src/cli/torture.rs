@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
-use sloop_harness::{MAX_NODES, MIN_NODES, OpCounts, TortureConfig, TortureReport, torture};
+use sloop_harness::{IncrementalBackups, MAX_NODES, MIN_NODES, OpCounts, TortureConfig, TortureReport, torture};
 use sloop_runtime::entropy;
 
 use super::command::{CliError, CommandOutput, block_on, print_stderr};
@@ -124,6 +124,7 @@ fn summary(report: &TortureReport) -> String {
         quiescent_checks,
         checked_backups,
         failed_backups,
+        incremental_backups,
         counts,
         failures,
         elapsed,
@@ -145,6 +146,13 @@ fn summary(report: &TortureReport) -> String {
         slowest.as_secs_f64()
     );
     text += &format!("checked {checked_backups} complete backups; {failed_backups} others reported an error\n");
+    let IncrementalBackups { attempts, complete, mild_attempts, mild_complete, slowest, sloppy_writes } =
+        incremental_backups;
+    text += &format!(
+        "checked {complete} of {attempts} incremental backups, with {sloppy_writes} sloppy writes; {mild_complete} of \
+         {mild_attempts} succeeded while at most one node was faulty; slowest {:.1} s\n",
+        slowest.as_secs_f64()
+    );
     text += &format!("quiesced {quiescent_checks} times; {} violations\n", failures.len());
     for failure in failures.iter().take(MAX_PRINTED_VIOLATIONS) {
         text += &format!("  {failure}\n");
@@ -166,6 +174,12 @@ fn to_json(config: &TortureConfig, report: &TortureReport, kept_dir: Option<&Pat
         "delayed_messages": report.delayed_messages,
         "quiescent_checks": report.quiescent_checks,
         "backups": {"checked": report.checked_backups, "failed": report.failed_backups},
+        "incremental_backups": {
+            "attempts": report.incremental_backups.attempts,
+            "checked": report.incremental_backups.complete,
+            "attempts_with_at_most_one_fault": report.incremental_backups.mild_attempts,
+            "checked_with_at_most_one_fault": report.incremental_backups.mild_complete,
+        },
         "operations": {"reads": reads, "writes": writes, "failed": failed, "unknown": unknown},
         "slowest_ms": u64::try_from(slowest.as_millis()).unwrap_or(u64::MAX),
         "violations": report.failures,

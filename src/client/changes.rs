@@ -1,6 +1,7 @@
 //! The change feed: pages of the keys that have changed, with their current values.
 
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,8 +23,8 @@ const MAX_MERGED_KEYS: usize = 8 * 1024;
 /// It stops collecting after this time, so that it can save its progress through a long backlog with few keys.
 const MAX_MERGE_TIME: Duration = Duration::from_secs(1);
 
-/// Number of keys on the first page. Later pages grow gradually but shrink at once, so that large values fit in memory.
-const FIRST_PAGE_KEYS: usize = 16;
+/// Number of keys that are read before anything is known about the size of their values.
+const FIRST_SAMPLE_KEYS: usize = 8;
 
 /// Target size of the values on a page.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
@@ -40,11 +41,38 @@ pub struct Changes {
     has_values: bool,
     /// The position before all keys that have not been returned yet.
     cursor: String,
-    /// The keys that have been reported but not returned, and the reply with the position after them.
-    keys: BTreeSet<Key>,
+    /// The keys that have been reported but not returned, shuffled by a hash, and the reply that follows them.
+    keys: BTreeSet<(u64, Key)>,
     last_reply: Option<ChangedKeys>,
-    page_keys: usize,
+    sample: Sample,
+    stage: Stage,
     poll_at: Instant,
+}
+
+/// Whether the consumer has asked to [catch up](Changes::catch_up), and whether a node has heard that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Following,
+    Starting,
+    CatchingUp,
+}
+
+/// The values that have been read since keys were last collected. The keys are shuffled, so these are a fair sample.
+#[derive(Debug, Default)]
+struct Sample {
+    keys: usize,
+    bytes: usize,
+}
+
+impl Sample {
+    /// Returns how many keys to read at once, which at most doubles the sample.
+    fn next_batch(&self) -> usize {
+        if self.keys == 0 {
+            FIRST_SAMPLE_KEYS
+        } else {
+            (self.keys * PAGE_BYTES / self.bytes.max(1)).clamp(1, self.keys)
+        }
+    }
 }
 
 /// One page of a change feed. It is empty if nothing has changed.
@@ -60,10 +88,20 @@ pub struct ChangePage {
     pub cursor: String,
     /// Whether this and the earlier pages reflect every full write that was acknowledged before the page was requested.
     pub is_complete: bool,
-    /// Whether the nodes that responded had no further changes.
+    /// Whether the nodes that responded had no further changes. After [`Changes::catch_up`], it also waits for the
+    /// proof, unless the cluster has not been upgraded to 0.5.
     pub is_caught_up: bool,
+    /// Whether this and the earlier pages reflect every write that was acknowledged, with the default W or more, before
+    /// the last call of [`Changes::catch_up`]. It is set on one page.
+    pub is_proven: bool,
+    /// The names of the nodes that this proof is waiting for.
+    pub waiting_for: Vec<String>,
+    /// A number that grows while the nodes work on the proof.
+    pub progress: u32,
     /// Number of nodes that did not respond. Later pages report what only they know.
     pub unresponsive: u16,
+    /// The [quorum](super::Operation::quorum) with which to get the ordinary keys, or 0 for the default.
+    pub quorum: u8,
 }
 
 impl Client {
@@ -77,6 +115,7 @@ impl Client {
     /// # let client = sloop_client::Client::connect(node.addr()).await?;
     /// client.put("product:1", "anchor").await?;
     /// let mut changes = client.changes("product:");
+    /// changes.catch_up();
     /// let mut page = changes.next_page().await?;
     /// while !page.is_caught_up {
     ///     page = changes.next_page().await?;
@@ -97,7 +136,8 @@ impl Client {
             cursor: String::new(),
             keys: BTreeSet::new(),
             last_reply: None,
-            page_keys: FIRST_PAGE_KEYS,
+            sample: Sample::default(),
+            stage: Stage::Following,
             poll_at: Instant::now(),
         }
     }
@@ -107,7 +147,8 @@ impl Changes {
     /// Continues from the [`ChangePage::cursor`] of an earlier feed with the same prefix. An empty cursor starts with
     /// all existing keys.
     pub fn after(self, cursor: impl Into<String>) -> Changes {
-        Changes { cursor: cursor.into(), keys: BTreeSet::new(), last_reply: None, ..self }
+        let stage = if self.stage == Stage::Following { Stage::Following } else { Stage::Starting };
+        Changes { cursor: cursor.into(), keys: BTreeSet::new(), last_reply: None, stage, ..self }
     }
 
     /// Omits the existing keys, and reports only what changes after the first page has been requested.
@@ -120,6 +161,13 @@ impl Changes {
         Changes { has_values: false, ..self }
     }
 
+    /// Asks for a page that [is proven](ChangePage::is_proven) to follow every write that has been acknowledged by now,
+    /// even by fallback nodes. That needs all but W - 1 of each partition's replicas and fallbacks. Until they respond,
+    /// the pages [name them](ChangePage::waiting_for).
+    pub fn catch_up(&mut self) {
+        self.stage = Stage::Starting;
+    }
+
     /// Returns the next page. Once the feed has caught up, it returns one every 50 ms, even if it is empty. After an
     /// error or a cancellation, the next call continues without a gap.
     ///
@@ -130,33 +178,49 @@ impl Changes {
         let is_fresh = self.keys.is_empty();
         if is_fresh {
             sleep_until(self.poll_at).await;
+            self.sample = Sample::default();
             self.collect_keys().await?;
         }
         let reply = self.last_reply.as_ref().expect("a reply has reported the keys");
-        let count = if self.has_values { self.page_keys } else { usize::MAX };
-        let keys: Vec<Key> = self.keys.iter().take(count).cloned().collect();
         let mut entries = Vec::new();
-        if self.has_values && !keys.is_empty() {
-            let results = self.client.get_many_with_quorum(&keys, reply.quorum).await;
-            entries = results.into_iter().collect::<Result<_>>()?;
-            let bytes: usize = entries.iter().flat_map(|entry| &entry.reply().siblings).map(Sibling::bytes).sum();
-            let max_keys = MAX_BATCH_KEYS.min(self.page_keys.max(2 * keys.len()));
-            self.page_keys = (keys.len() * PAGE_BYTES / bytes.max(1)).clamp(1, max_keys);
+        let mut bytes = 0;
+        while self.has_values && bytes < PAGE_BYTES && entries.len() < self.keys.len().min(MAX_BATCH_KEYS) {
+            let unread = self.keys.iter().take(MAX_BATCH_KEYS).skip(entries.len());
+            let keys = Vec::from_iter(unread.take(self.sample.next_batch()).map(|(_, key)| key.clone()));
+            for entry in self.client.get_many_with_quorum(keys, reply.quorum).await {
+                let entry = entry?;
+                let size: usize = entry.reply().siblings.iter().map(Sibling::bytes).sum();
+                self.sample.keys += 1;
+                self.sample.bytes += size;
+                bytes += size;
+                entries.push(entry);
+            }
         }
-        for _ in &keys {
-            self.keys.pop_first();
-        }
+        let count = if self.has_values { entries.len() } else { self.keys.len() };
+        let mut keys = Vec::from_iter((0..count).filter_map(|_| Some(self.keys.pop_first()?.1)));
+        keys.sort_unstable();
+        entries.sort_unstable_by(|a, b| a.key().cmp(b.key()));
         let is_last = self.keys.is_empty();
         if is_last {
             self.cursor.clone_from(&reply.cursor);
+        }
+        let is_at_end = is_last && !reply.has_more && self.stage != Stage::Starting;
+        let status = reply.catch_up.as_ref();
+        let is_proven = is_at_end && status.is_some_and(|status| status.is_done);
+        if is_proven {
+            self.stage = Stage::Following;
         }
         Ok(ChangePage {
             keys,
             entries,
             cursor: self.cursor.clone(),
             is_complete: is_fresh && is_last && reply.is_complete(),
-            is_caught_up: is_last && !reply.has_more,
+            is_caught_up: is_proven || (is_at_end && status.is_none()),
+            is_proven,
+            waiting_for: status.map(|status| status.waiting_for.clone()).unwrap_or_default(),
+            progress: status.map_or(0, |status| status.progress),
             unresponsive: reply.unresponsive,
+            quorum: reply.quorum,
         })
     }
 
@@ -179,12 +243,19 @@ impl Changes {
         let end_at = Instant::now() + if cursor.is_empty() { Duration::ZERO } else { MAX_MERGE_TIME };
         loop {
             let sent_at = Instant::now();
-            let request = ListChanges { prefix: self.prefix.clone(), cursor, options: RequestOptions::default() };
+            let mut request = ListChanges { prefix: self.prefix.clone(), cursor, options: RequestOptions::default() };
+            if self.stage != Stage::Following {
+                request = request.catching_up(self.stage == Stage::Starting);
+            }
             let mut reply = match self.client.request(Request::Changes(request)).await? {
                 Reply::Changes(reply) => reply,
                 other => return Err(Error::unexpected("a request for changes", &other)),
             };
-            self.keys.extend(std::mem::take(&mut reply.keys));
+            if self.stage == Stage::Starting {
+                self.stage = Stage::CatchingUp;
+            }
+            let hasher = BuildHasherDefault::<DefaultHasher>::default();
+            self.keys.extend(reply.keys.drain(..).map(|key| (hasher.hash_one(key.as_bytes()), key)));
             let has_more = reply.has_more;
             cursor = reply.cursor.clone();
             if self.keys.is_empty() {

@@ -200,6 +200,19 @@ impl Client {
         Ok(self.fetch_topology().await?.cluster_wide_quorum())
     }
 
+    /// Returns the number of replicas of each key.
+    #[doc(hidden)]
+    pub async fn replication_factor(&self) -> Result<usize> {
+        Ok(self.fetch_topology().await?.replication_factor)
+    }
+
+    /// Returns the names of the nodes that one of them considers down.
+    #[doc(hidden)]
+    pub async fn down_nodes(&self) -> Result<Vec<String>> {
+        let nodes = self.fetch_topology().await?.nodes;
+        Ok(nodes.into_iter().filter(|node| !node.is_up).map(|node| node.name).collect())
+    }
+
     /// Fetches the current ring from a node, bypassing the cached copy.
     async fn fetch_topology(&self) -> Result<Topology> {
         let response = self.execute(ClientRequest::Ring { known: LayoutId::default(), wants_regions: true }).await?;

@@ -47,8 +47,8 @@ use crate::limits::{
     MAX_BATCH_KEYS, MAX_CONTEXT_BYTES, MAX_CURSOR_BYTES, MAX_GROUP_REQUESTS, MAX_NODE_NAME_BYTES, MAX_PAGE_KEYS,
 };
 use crate::message::{
-    ChangedKeys, ClientResponse, EditResult, NodeInfo, Outcome, Page, QuorumReport, ReadResult, Reply, ServerError,
-    Sibling, VersionInfo, VersionList, WriteResult,
+    CatchUpStatus, ChangedKeys, ClientResponse, EditResult, NodeInfo, Outcome, Page, QuorumReport, ReadResult, Reply,
+    ServerError, Sibling, VersionInfo, VersionList, WriteResult,
 };
 use crate::ring_map::{get_ring_map, put_ring_map};
 use crate::types::{ClusterId, CoreId, Dot, DotList, WallTime};
@@ -75,6 +75,9 @@ const SATURATED: u8 = 8;
 const NAMES: u8 = 16;
 const FIELDS: u8 = 32;
 const KEY_TTL: u8 = 64;
+const HAS_MORE_CHANGES: u8 = 1;
+const HAS_CATCH_UP: u8 = 2;
+
 const HAS_VALUE: u8 = 1;
 const HAS_FIELD: u8 = 2;
 const APPLIED: u8 = 1;
@@ -163,7 +166,10 @@ pub fn outcome_bytes(outcome: &Outcome) -> usize {
             QUORUM_BYTES + 2 + 4 + keys.sum::<usize>()
         }
         Ok(Reply::Changes(changed)) => {
-            4 + 2 + changed.cursor.len() + 4 + changed.keys.iter().map(|key| 2 + key.as_bytes().len()).sum::<usize>()
+            let names = |status: &CatchUpStatus| status.waiting_for.iter().map(|name| 2 + name.len()).sum::<usize>();
+            let status = changed.catch_up.as_ref().map_or(0, |status| 1 + 4 + 4 + names(status));
+            let keys = changed.keys.iter().map(|key| 2 + key.as_bytes().len());
+            4 + 2 + changed.cursor.len() + 4 + keys.sum::<usize>() + status
         }
         Err(ServerError::PreconditionFailed { context, .. }) => MAX_ERROR_BYTES + context.len(),
         Err(_) => MAX_ERROR_BYTES,
@@ -387,19 +393,35 @@ fn get_versions(from: &mut Reader) -> Result<VersionList> {
 }
 
 fn put_changed_keys(out: &mut BytesMut, changed: &ChangedKeys) {
-    out.put_slice(&[CHANGES, changed.has_more.into(), changed.quorum]);
+    let flags = flag(changed.has_more, HAS_MORE_CHANGES) | flag(changed.catch_up.is_some(), HAS_CATCH_UP);
+    out.put_slice(&[CHANGES, flags, changed.quorum]);
     out.put_u16_le(changed.unresponsive);
     put_text(out, &changed.cursor, MAX_CURSOR_BYTES);
     put_list(out, changed.keys.iter(), put_key);
+    if let Some(status) = &changed.catch_up {
+        out.put_u8(status.is_done.into());
+        out.put_u32_le(status.progress);
+        put_list(out, status.waiting_for.iter(), |out, name| put_text(out, name, MAX_NODE_NAME_BYTES));
+    }
 }
 
 fn get_changed_keys(from: &mut Reader) -> Result<ChangedKeys> {
+    let flags = from.flags("change flags", HAS_MORE_CHANGES | HAS_CATCH_UP)?;
     Ok(ChangedKeys {
-        has_more: from.flag("change flags")?,
+        has_more: flags & HAS_MORE_CHANGES != 0,
         quorum: from.u8("quorum")?,
         unresponsive: from.u16("unresponsive members")?,
         cursor: from.text("cursor", MAX_CURSOR_BYTES)?,
         keys: from.list("keys", UNLIMITED, 3, Reader::key)?,
+        catch_up: if flags & HAS_CATCH_UP == 0 { None } else { Some(get_catch_up(from)?) },
+    })
+}
+
+fn get_catch_up(from: &mut Reader) -> Result<CatchUpStatus> {
+    Ok(CatchUpStatus {
+        is_done: from.flag("catch-up flags")?,
+        progress: from.u32("progress")?,
+        waiting_for: from.list("nodes", UNLIMITED, 2, |from| from.text("node", MAX_NODE_NAME_BYTES))?,
     })
 }
 

@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use argh::FromArgs;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use sloop_client::{ChangePage, Client, Error, ServerError};
+use sloop_client::{Client, Error, ServerError};
 use sloop_wire::message::ListChanges;
 use tokio::time::sleep;
 
+use super::catch_up::{CatchUp, name_down_nodes, next_page};
 use super::cursor_file::SavedCursor;
 use super::manifest::{Manifest, Route};
 use super::mirror::start_id;
-use super::retry::{RETRY_DELAY, Retries, cluster_id};
+use super::retry::cluster_id;
 use super::run::{CommandResult, Output, run, unmatched_prefix_note};
 use super::{cursor_file, dump_format};
 use crate::command::{CliError, CommandOutput, print_stderr};
@@ -80,6 +81,10 @@ impl Changes {
         let lists_keys = start.is_empty();
         let route = Route { source: cluster_id(&client).await?.to_string(), target, start: start_id(&start)? };
         let mut feed = client.changes(prefix.clone()).after(start);
+        if !self.follow {
+            feed.catch_up();
+        }
+        let mut catch_up = CatchUp::default();
         let mut stop = pin!(stop);
         let mut keys = 0;
         let mut cursor = String::new();
@@ -88,19 +93,24 @@ impl Changes {
         out.line(&dump_format::changes_header(Manifest { route: Some(route), ..Manifest::default() }))?;
         while !out.is_pipe_closed {
             let page = tokio::select! {
-                page = Box::pin(next_page(&mut feed, self.follow)) => page.map_err(feed_error)?,
+                page = Box::pin(next_page(&client, &mut feed, self.follow)) => page,
                 () = &mut stop => break,
+            };
+            let page = match page {
+                Ok(page) => page,
+                Err(error) => return Err(name_down_nodes(&client, feed_error(error)).await),
             };
             for entry in &page.entries {
                 out.line(&dump_format::entry(entry.key(), &dump_format::values(entry)))?;
                 keys += 1;
             }
             if page.cursor != cursor && page.cursor != ListChanges::NOW {
-                cursor = page.cursor;
+                cursor.clone_from(&page.cursor);
                 out.line(&dump_format::cursor(&cursor))?;
             }
             out.flush()?;
-            if page.is_caught_up {
+            let is_caught_up = if self.follow { page.is_caught_up } else { catch_up.is_done(&client, &page).await? };
+            if is_caught_up {
                 if !has_caught_up
                     && lists_keys
                     && let Some(note) = unmatched_prefix_note(&prefix, keys)
@@ -126,25 +136,6 @@ impl Changes {
         out.line(&dump_format::trailer(keys, Manifest::default()))?;
         out.flush()?;
         Ok(CommandResult::default())
-    }
-}
-
-/// Returns the next page. With `follow`, it waits for an outage of any length to end.
-pub(super) async fn next_page(feed: &mut sloop_client::Changes, follow: bool) -> Result<ChangePage, Error> {
-    let mut retries = Retries::default();
-    let mut is_reported = false;
-    loop {
-        match feed.next_page().await {
-            Ok(page) => return Ok(page),
-            Err(error) if follow && error.is_transient() => {
-                if !is_reported {
-                    print_stderr(&format!("sloop: note: {error}; retrying"));
-                    is_reported = true;
-                }
-                sleep(RETRY_DELAY).await;
-            }
-            Err(error) => retries.wait(error).await?,
-        }
     }
 }
 

@@ -56,8 +56,9 @@ impl Dump {
     }
 
     pub(super) async fn execute(&self, client: Client, mut out: Output<impl Write>) -> Result<CommandResult, CliError> {
-        let options = ReadOptions { quorum: self.quorum, skip_unreadable: self.skip_unreadable };
+        let options = ReadOptions { quorum: self.quorum, skip_unreadable: self.skip_unreadable, barrier_quorum: None };
         let prefix = prefix(&self.prefix, self.hex)?;
+        let options = options.pass_barrier(&client, &prefix).await?;
         let mut entries = Entries::open(&client, client.list(prefix.clone()).strict(), options).await?;
         let mut manifest = Manifest { quorum: self.quorum.map(format_quorum), ..Manifest::default() };
         out.line(&dump_format::header(manifest.clone()))?;

@@ -6,11 +6,12 @@ use sloop_client::{Client, Entry, Error, Key, LOCAL_QUORUM, Listing, ReplicaStat
 use sloop_wire::ring::Partition;
 use sloop_wire::types::WallTime;
 
+use super::catch_up::pass_barrier;
 use super::dump_format::{self, SavedValue};
 use super::partitions::Partitions;
 use super::retry::{Retries, with_retries};
 use super::run::key_error;
-use crate::command::CliError;
+use crate::command::{CliError, print_stderr};
 
 /// Maximum number of keys in a batch.
 const MAX_BATCH_KEYS: usize = 100;
@@ -18,15 +19,31 @@ const MAX_BATCH_KEYS: usize = 100;
 /// Target size of the values in a batch.
 const TARGET_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
+const RESCUE_HINT: &str =
+    "To save what is left, use --quorum local or --quorum 1, and if that fails too, add --skip-unreadable";
+
 /// How to read a cluster that has lost replicas.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReadOptions {
     /// The quorum for both kinds of keys. By default, the whole cluster is read, even if its R is a local quorum.
     pub(super) quorum: Option<u8>,
     pub(super) skip_unreadable: bool,
+    /// The quorum with which reads reflect the writes before a barrier.
+    pub(super) barrier_quorum: Option<u8>,
 }
 
 impl ReadOptions {
+    /// Waits until reads with the returned options reflect every earlier write, unless these options waive that.
+    pub(super) async fn pass_barrier(self, client: &Client, prefix: &[u8]) -> Result<ReadOptions, CliError> {
+        if self.quorum.is_some() || self.skip_unreadable {
+            let option = if self.quorum.is_some() { "--quorum" } else { "--skip-unreadable" };
+            print_stderr(&format!("sloop: note: with {option}, acknowledged writes may be missing from the result"));
+            return Ok(self);
+        }
+        let barrier_quorum = pass_barrier(client, prefix).await.map_err(|error| error.with_hint(RESCUE_HINT))?;
+        Ok(ReadOptions { barrier_quorum, ..self })
+    }
+
     fn may_skip(self, error: &Error, retries: &Retries) -> bool {
         // A request also misses its deadline if this process has been blocked on its output.
         let is_confirmed = retries.has_retried() || !matches!(error, Error::Deadline { .. });
@@ -81,7 +98,7 @@ pub(super) struct Entries {
 
 impl Entries {
     pub(super) async fn open(client: &Client, listing: Listing, options: ReadOptions) -> Result<Entries, Error> {
-        let quorum = match options.quorum {
+        let quorum = match options.quorum.or(options.barrier_quorum) {
             Some(quorum) => quorum,
             None => with_retries(|| client.cluster_wide_quorum()).await?,
         };
@@ -244,6 +261,5 @@ fn is_unreadable(error: &Error) -> bool {
 
 /// Converts an error of [`Entries::next`], and names the options that get past it.
 pub(super) fn read_error(failure: ReadError) -> CliError {
-    let hint = "To save what is left, use --quorum local or --quorum 1, and if that fails too, add --skip-unreadable";
-    if is_unreadable(&failure.error) { failure.explain().with_hint(hint) } else { failure.explain() }
+    if is_unreadable(&failure.error) { failure.explain().with_hint(RESCUE_HINT) } else { failure.explain() }
 }

@@ -21,6 +21,7 @@ mod sizes;
 mod dump;
 mod cursor_file;
 mod mirror;
+mod catch_up;
 mod changes;
 mod load_key;
 mod load;

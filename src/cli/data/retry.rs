@@ -6,7 +6,7 @@ use sloop_client::{Client, ClusterId, Error, Result};
 use tokio::time::{Instant, sleep};
 
 /// How long a command waits for the cluster before it fails.
-const MAX_OUTAGE: Duration = Duration::from_secs(60);
+pub(super) const MAX_OUTAGE: Duration = Duration::from_secs(60);
 
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 

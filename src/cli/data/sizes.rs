@@ -96,7 +96,7 @@ impl Sizes {
         let prefix = prefix(&self.prefix, self.hex)?;
         let mut parts = client.list(prefix.clone()).split(self.sample).await?;
         let scale = parts.len() as u64;
-        let options = ReadOptions { quorum: self.quorum, skip_unreadable: false };
+        let options = ReadOptions { quorum: self.quorum, ..ReadOptions::default() };
         let mut entries = Entries::open(&client, parts.swap_remove(0), options).await?;
         let mut throttle = Throttle::new(self.rate);
         let mut breakdown = Breakdown::default();

@@ -63,9 +63,52 @@ async fn every_page_has_a_cursor_that_skips_no_key() {
     while keys < 100 {
         let page = changes.next_page().await.unwrap();
         keys += page.keys.len();
-        assert!(page.keys.len() <= 20, "a page has about 4 MiB of values");
+        assert!(page.keys.len() <= 40, "a page has less than twice 4 MiB of values");
         assert_eq!((page.cursor == start, page.is_complete), (keys < 100, false));
     }
+}
+
+#[tokio::test]
+async fn page_stays_small_when_large_values_follow_small_ones() {
+    let (_node, client) = start_node().await;
+    let mut changes = client.changes("").from_now();
+    changes.next_page().await.unwrap();
+    client.put_many((0..1_008).map(|i| (format!("account:{i}"), "small"))).await;
+    catch_up(&mut changes, &mut Values::new()).await;
+    client.put_many((0..500).map(|i| (format!("account:{i}"), "small"))).await;
+    client.put_many((0..60).map(|i| (format!("photo:{i}"), vec![0; 1 << 20]))).await;
+    let mut photos = 0;
+    while photos < 60 {
+        let keys = changes.next_page().await.unwrap().keys;
+        let count = keys.iter().filter(|key| key.as_bytes().starts_with(b"photo")).count();
+        assert!(count <= 16, "a page has {count} MiB");
+        photos += count;
+    }
+}
+
+#[tokio::test]
+async fn each_call_to_catch_up_is_answered_once_and_after_the_earlier_writes() {
+    let (_node, client) = start_node().await;
+    let mut changes = client.changes("").from_now();
+    assert!(!changes.next_page().await.unwrap().is_proven);
+    client.put_many((0..2_000).map(|i| (format!("key {i}"), "1"))).await;
+    changes.catch_up();
+    assert!(!changes.next_page().await.unwrap().is_caught_up);
+
+    // The rest of the backlog has been reported already, and says nothing about this write.
+    client.put("later", "1").await.unwrap();
+    changes.catch_up();
+    let mut keys = Vec::new();
+    loop {
+        let page = changes.next_page().await.unwrap();
+        keys.extend(page.keys);
+        assert_eq!(page.is_proven, page.is_caught_up);
+        if page.is_proven {
+            break;
+        }
+    }
+    assert!(keys.contains(&Key::new("later").unwrap()));
+    assert!(!changes.next_page().await.unwrap().is_proven);
 }
 
 #[tokio::test]

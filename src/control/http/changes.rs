@@ -11,6 +11,7 @@ use sloop_wire::message::{ChangedKeys, ListChanges, Reply, Request, RequestOptio
 use tokio::time::Instant;
 
 use super::access::{AuthorizedRequest, Requester};
+use super::error::ApiError;
 use super::kv::{ListedKey, listing_bytes};
 use super::{AppState, Result, request, response};
 
@@ -24,6 +25,7 @@ const TARGET_BYTES: usize = 1 << 20;
 const TIME_LIMIT: Duration = Duration::from_millis(500);
 
 #[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct ChangesResponse<'a> {
     /// The keys that have changed, each once and in no particular order.
@@ -36,6 +38,13 @@ pub(super) struct ChangesResponse<'a> {
     more: bool,
     /// The R with which to get these keys, or null for the default.
     quorum: Option<u8>,
+    /// With `catch_up`: whether the keys so far include every write that was acknowledged before its start, with the
+    /// default W or more. It is missing until the cluster has been upgraded to 0.5.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    caught_up: Option<bool>,
+    /// With `catch_up`: the nodes that it is waiting for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    waiting_for: Option<&'a [String]>,
 }
 
 /// Returns the names of the keys that have changed since a cursor.
@@ -52,6 +61,8 @@ pub(super) async fn list(AuthorizedRequest { state, requester, uri, headers }: A
             complete: page.is_complete(),
             more: page.has_more,
             quorum: (page.quorum != 0).then_some(page.quorum),
+            caught_up: page.catch_up.as_ref().map(|status| status.is_done),
+            waiting_for: page.catch_up.as_ref().map(|status| &status.waiting_for[..]),
         })
     };
     Ok(response::large_json(bytes, permit, encode).await)
@@ -64,8 +75,10 @@ fn parse(uri: &Uri, headers: &HeaderMap) -> Result<ListChanges> {
         match name {
             "prefix" => listing.prefix = request::prefix(value)?,
             "cursor" => listing.cursor = percent_decode_str(value).decode_utf8_lossy().into_owned(),
+            "catch_up" if matches!(value, "start" | "continue") => listing = listing.catching_up(value == "start"),
+            "catch_up" => return Err(ApiError::malformed("catch_up must be start or continue")),
             "deadline_ms" => listing.options.timeout_ms = request::number(name, value, u32::MAX)?,
-            _ => return Err(request::unknown_parameter(name, "prefix, cursor and deadline_ms")),
+            _ => return Err(request::unknown_parameter(name, "prefix, cursor, catch_up and deadline_ms")),
         }
     }
     Ok(listing)
@@ -83,7 +96,10 @@ async fn read_page(state: &AppState, requester: &Requester, listing: &ListChange
     let mut bytes = listing_bytes(&last.keys);
     let mut keys: BTreeSet<_> = last.keys.drain(..).collect();
     while last.has_more && keys.len() < TARGET_KEYS && bytes < TARGET_BYTES && started.elapsed() < TIME_LIMIT {
-        let listing = ListChanges { cursor: last.cursor.clone(), ..listing.clone() };
+        let mut listing = ListChanges { cursor: last.cursor.clone(), ..listing.clone() };
+        if listing.is_catching_up() {
+            listing = listing.catching_up(false);
+        }
         let Ok(next) = read(state, requester, listing).await else { break };
         last = next;
         bytes += listing_bytes(&last.keys);

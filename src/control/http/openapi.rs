@@ -438,6 +438,12 @@ fn changes_parameters() -> Vec<Value> {
     let own = vec![
         parameter("query", "prefix", "list only keys with this prefix, percent-encoded", &string),
         parameter("query", "cursor", cursor, &string),
+        parameter(
+            "query",
+            "catch_up",
+            "start, and then continue until a page has caught up with every earlier write",
+            &json!({"type": "string", "enum": ["start", "continue"]}),
+        ),
     ];
     [own, deadline_parameters()].concat()
 }

@@ -14,7 +14,7 @@ from harness import LIMIT, local_cluster, sees, wait_until
 from sloop import _protocol as wire
 from sloop._changes import MERGED_KEYS, POLL_INTERVAL
 from sloop._core import Core
-from sloop._protocol import ChangedKeys
+from sloop._protocol import CatchUpStatus, ChangedKeys
 
 
 def apply(pages, copy):
@@ -40,7 +40,7 @@ def test_existing_keys_come_first_and_a_cursor_continues(client, key):
     client.delete(f"{key}:1")
     client.patch(f"{key}:cart", set={"apples": "2"})
     [page] = client.changes(key, cursor, follow=False)
-    assert page.complete and len(page) == 3
+    assert page.complete and page.caught_up and len(page) == 3
     apply([page], copy)
     assert (copy[f"{key}:0"], copy[f"{key}:cart"]) == (b"new", {b"apples": b"2"}) and f"{key}:1" not in copy
 
@@ -91,15 +91,17 @@ class Script:
         self.responses = []
         self.value = b"v"
         self.get_errors = []
-        self.cursors, self.gets = [], []
+        self.cursors, self.flags, self.gets = [], [], []
 
-    def add(self, keys, cursor, has_more=False, unresponsive=0, quorum=0):
-        self.responses.append(ChangedKeys([str(key).encode() for key in keys], cursor, has_more, unresponsive, quorum))
+    def add(self, keys, cursor, has_more=False, unresponsive=0, quorum=0, status=None):
+        keys = [str(key).encode() for key in keys]
+        self.responses.append(ChangedKeys(keys, cursor, has_more, unresponsive, quorum, status))
 
     async def execute(self, request):
         reader = wire.Reader(request.head)
         reader.bytes16()
         self.cursors.append(reader.text16())
+        self.flags.append(request.flags & (wire.STRICT | wire.RETRY))
         if isinstance(response := self.responses.pop(0), Exception):
             raise response
         return response
@@ -121,9 +123,9 @@ def script(monkeypatch):
 
 def test_first_cursor_comes_before_any_key(connect, script):
     script.add([], "1", has_more=True)
-    script.add(range(17), "2")
+    script.add(range(1025), "2")
     pages = connect("node").changes(follow=False)
-    assert [(len(page), page.cursor) for page in pages] == [(0, "1"), (16, "1"), (1, "2")]
+    assert [(len(page), page.cursor) for page in pages] == [(0, "1"), (1024, "1"), (1, "2")]
 
 
 def test_responses_are_merged_but_pages_are_not(connect, script):
@@ -134,14 +136,14 @@ def test_responses_are_merged_but_pages_are_not(connect, script):
     pages = [(len(page), page.cursor, page.complete) for page in itertools.islice(changes, 2)]
     assert pages == [(3, "2", True), (1, "3", False)]
     assert script.cursors == ["0", "1", "2"]
-    assert script.gets == [(b"a", 2), (b"=b", 0), (b"c", 2), (b"a", 0)]
+    assert sorted(script.gets[:3]) == [(b"=b", 0), (b"a", 2), (b"c", 2)] and script.gets[3:] == [(b"a", 0)]
 
 
 def test_cursor_advances_only_with_the_last_of_its_keys(connect, script):
     script.add(range(3100), "new")
     pages = list(connect("node").changes(cursor="old", follow=False))
-    assert [len(page) for page in pages] == [16, 32, 64, 128, 256, 512, 1024, 1024, 44]
-    assert [page.cursor for page in pages] == ["old"] * 8 + ["new"]
+    assert [len(page) for page in pages] == [1024, 1024, 1024, 28]
+    assert [page.cursor for page in pages] == ["old"] * 3 + ["new"]
     assert not any(page.complete for page in pages)
 
 
@@ -152,9 +154,39 @@ def test_memory_is_bounded(connect, script):
     assert [(len(page), page.complete) for page in pages] == [(MERGED_KEYS, False), (0, True)]
     assert not script.gets
 
-    script.add(range(22), "1")
+    script.add(range(1024), "1")
+    script.add(range(14), "2")
+    pages = connect("node").changes(cursor="0")
+    assert len(next(pages)) == 1024
     script.value = bytes(2 * 1024 * 1024)
-    assert [len(page) for page in connect("node").changes(follow=False)] == [16, 2, 2, 2]
+    assert [len(page) for page in itertools.islice(pages, 4)] == [8, 2, 2, 2]
+
+
+def test_iterator_that_does_not_follow_waits_for_the_proof(connect, script, monkeypatch):
+    monkeypatch.setattr("sloop._changes.MAX_WAIT", 0)
+    for cursor in "12":
+        script.add([], cursor, status=CatchUpStatus(False, 0, ["n4", "n5"]))
+    script.add(["a"], "3", unresponsive=1, status=CatchUpStatus(True, 0, []))
+    changes = connect("node").changes(cursor="0", follow=False)
+    assert [page.waiting_for for page in itertools.islice(changes, 2)] == [("n4", "n5")] * 2
+    with pytest.raises(sloop.Unavailable, match="without n4, n5"):
+        next(changes)
+    assert [(len(page), page.caught_up) for page in changes] == [(1, True)]
+    assert script.flags == [wire.STRICT, wire.STRICT | wire.RETRY, wire.STRICT | wire.RETRY]
+
+
+def test_async_follower_catches_up(node, key):
+    async def main():
+        async with sloop.AsyncClient(node.ip, timeout=LIMIT) as client:
+            changes = client.changes(key, "now")
+            assert not (await anext(changes)).caught_up
+            await client.put(key, "1")
+            changes.catch_up()
+            page = await anext(changes)
+            assert page.caught_up and [name for name, _ in page] == [key.encode()]
+            assert not (await anext(changes)).caught_up
+
+    asyncio.run(main())
 
 
 def test_continues_after_errors_without_a_gap(connect, script):
@@ -218,6 +250,8 @@ def test_consumer_leaves_its_only_seed(connect, nodes, destinations, key, fault,
         with ThreadPoolExecutor(1) as thread:
             page = thread.submit(wait_until, lambda: next(changes)).result(LIMIT)
         assert [entry.value for _, entry in page] == [b"1"] and not page.complete
+        changes.catch_up()
+        wait_until(lambda: next(changes).caught_up)
     finally:
         if fault == signal.SIGKILL:
             victim.kill()

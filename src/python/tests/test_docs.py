@@ -78,6 +78,14 @@ def test_cache_does_not_wait_for_the_report_of_an_expiry(cache, other, key):
     wait_until(lambda: cache.get(key) is None)
 
 
+def test_cache_drops_a_value_that_expires_before_the_rest_of_its_key(cache, other, key):
+    other.put(f"price:{key}:sibling", "regular")
+    other.put(f"price:{key}:sibling", "sale", ttl=1, context=sloop.WriteMode.SIBLING)
+    other.put(f"price:{key}:field", "sale", ttl=1)
+    other.patch(f"price:{key}:field", set={"currency": "EUR"})
+    wait_until(lambda: (cache.get(f"{key}:sibling"), cache.get(f"{key}:field")) == (b"regular", None))
+
+
 def test_cache_starts_over_after_an_error(cache, other, key, monkeypatch):
     def expire(_):
         raise sloop.CursorExpired(51, 0, 0, "injected")

@@ -2,18 +2,22 @@
 //!
 //! ```text
 //! text     = partition in decimal, ".", base64url of: format u8 (1), cluster u64, hash of the prefix u64, replicas u8,
-//!            skipped u8, flags u8 (1 listing), [flags u8 (1 after), [key]], count varint, members, checksum u32
-//! member   = node u64, generation varint, flags u8 (1 lost), state u8 (0 unknown, 1 at, 2 finished), [position]
+//!            skipped u8, flags u8 (1 listing, 2 barrier), [flags u8 (1 after), [key]], [barrier], count varint,
+//!            members, checksum u32
+//! barrier  = id u64, polls u8, flags u8 (1 stale, 2 proof, 4 no gap, 8 total)
+//! member   = node u64, generation varint, flags u8 (1 lost, 2 skipped, 4 witness),
+//!            state u8 (0 unknown, 1 at, 2 finished), [position]
 //! position = boot varint, segment varint, offset varint
 //! ```
-//! The partition is that of the listing, or else 0. The checksum covers it too.
+//! The partition is that of the listing, or else 0. The checksum covers it too. A barrier and the flags 2 and 4 of a
+//! member need cluster version 5.
 
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::BufMut;
-use sloop_wire::codec::{Reader, Result, put_key, put_option, put_varint, unknown_tag};
+use sloop_wire::codec::{Reader, Result, flag, put_key, put_option, put_varint, unknown_tag};
 use sloop_wire::limits::MAX_NODES;
 use sloop_wire::message::ServerError;
 use sloop_wire::ring::Partition;
@@ -24,6 +28,18 @@ use super::log::LogPosition;
 const FORMAT: u8 = 1;
 const MIN_MEMBER_BYTES: usize = 11;
 
+const HAS_LISTING: u8 = 1;
+const HAS_BARRIER: u8 = 2;
+
+const IS_STALE: u8 = 1;
+const HAS_PROOF: u8 = 2;
+const HAS_NO_GAP: u8 = 4;
+const IS_TOTAL: u8 = 8;
+
+const IS_LOST: u8 = 1;
+const IS_SKIPPED: u8 = 2;
+const IS_WITNESS: u8 = 4;
+
 /// How far a consumer has followed the changes of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChangeCursor {
@@ -33,8 +49,33 @@ pub struct ChangeCursor {
     pub replicas: u8,
     /// Until the first complete page: the highest number of a partition's replicas that were [`ReadState::Unknown`].
     pub skipped: u8,
-    /// An entry for each record of the member table, including those of removed nodes.
+    /// An entry for each record of the member table, including those of removed nodes. A cursor that only waits for a
+    /// barrier has none.
     pub members: BTreeMap<NodeId, MemberPosition>,
+    /// The barrier that the consumer is waiting for.
+    pub barrier: Option<Barrier>,
+}
+
+/// A point in time, before which the replicas gather all writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Barrier {
+    /// A unique number.
+    pub id: u64,
+    /// How often the shards have been asked.
+    pub polls: u8,
+    /// Whether a log was lost after the first poll, so that the barrier cannot make up for it.
+    pub is_stale: bool,
+    /// What holds once the logs of the [witnesses](MemberPosition::is_witness) have been read to their ends.
+    pub proof: Option<Proof>,
+}
+
+/// What the replicas have gathered for a barrier.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Proof {
+    /// Enough for every acknowledged write to be reported.
+    pub has_no_gap: bool,
+    /// Everything that any node has.
+    pub is_total: bool,
 }
 
 /// How far a consumer has read the log of one node.
@@ -46,9 +87,23 @@ pub struct MemberPosition {
     pub state: ReadState,
     /// Whether the consumer has missed a part of the node's log since the last complete page.
     pub is_lost: bool,
+    /// Whether it has missed the part between the cursor's creation and the node's first response.
+    pub is_skipped: bool,
+    /// Whether the [`Proof`] relies on this log.
+    pub is_witness: bool,
 }
 
 impl MemberPosition {
+    /// Returns a position in a log of which nothing was missed.
+    pub fn new(generation: u32, state: ReadState) -> MemberPosition {
+        MemberPosition { generation, state, is_lost: false, is_skipped: false, is_witness: false }
+    }
+
+    /// Returns whether the consumer has missed a part of the log.
+    pub fn has_loss(self) -> bool {
+        self.is_lost || self.is_skipped
+    }
+
     /// Returns whether the consumer relies on the rest of this log.
     pub fn is_being_read(self) -> bool {
         matches!(self.state, ReadState::At(_))
@@ -67,18 +122,44 @@ pub enum ReadState {
 }
 
 impl ChangeCursor {
+    /// Returns whether the consumer has missed a part of any log.
+    pub fn has_losses(&self) -> bool {
+        self.members.values().any(|member| member.has_loss())
+    }
+
+    /// Records that the other logs have made up for the lost ones.
+    pub fn forget_losses(&mut self) {
+        self.skipped = 0;
+        for member in self.members.values_mut() {
+            member.is_lost = false;
+            member.is_skipped = false;
+        }
+    }
+
     /// Encodes the cursor as URL-safe text that is valid only for this cluster and prefix.
     pub fn encode(&self, cluster: ClusterId, prefix: &[u8]) -> String {
         let mut bytes = vec![FORMAT];
         bytes.put_u64_le(fold(cluster));
         bytes.put_u64_le(seahash::hash(prefix));
         bytes.extend([self.replicas, self.skipped]);
-        put_option(&mut bytes, self.listing.as_ref(), |out, (_, after)| put_option(out, after.as_ref(), put_key));
+        bytes.put_u8(flag(self.listing.is_some(), HAS_LISTING) | flag(self.barrier.is_some(), HAS_BARRIER));
+        if let Some((_, after)) = &self.listing {
+            put_option(&mut bytes, after.as_ref(), put_key);
+        }
+        if let Some(Barrier { id, polls, is_stale, proof }) = self.barrier {
+            let proof = proof.map(|it| HAS_PROOF | flag(it.has_no_gap, HAS_NO_GAP) | flag(it.is_total, IS_TOTAL));
+            bytes.put_u64_le(id);
+            bytes.extend([polls, flag(is_stale, IS_STALE) | proof.unwrap_or(0)]);
+        }
         put_varint(&mut bytes, self.members.len() as u64);
         for (node, member) in &self.members {
             bytes.put_u64_le(node.0);
             put_varint(&mut bytes, member.generation.into());
-            bytes.put_u8(member.is_lost.into());
+            bytes.put_u8(
+                flag(member.is_lost, IS_LOST)
+                    | flag(member.is_skipped, IS_SKIPPED)
+                    | flag(member.is_witness, IS_WITNESS),
+            );
             match member.state {
                 ReadState::Unknown => bytes.put_u8(0),
                 ReadState::At(position) => {
@@ -142,25 +223,35 @@ fn get_cursor(partition: Partition, from: &mut Reader) -> Result<(u64, u64, Chan
     }
     let (cluster, prefix) = (from.u64("cluster")?, from.u64("prefix")?);
     let [replicas, skipped] = from.array("replicas")?;
-    let listing = from.option("listing", |from| Ok((partition, from.option("after", Reader::key)?)))?;
+    let flags = from.flags("flags", HAS_LISTING | HAS_BARRIER)?;
+    let listing = if flags & HAS_LISTING == 0 { None } else { Some((partition, from.option("after", Reader::key)?)) };
+    let barrier = if flags & HAS_BARRIER == 0 { None } else { Some(get_barrier(from)?) };
     let count = from.varint_count("members", MAX_NODES, MIN_MEMBER_BYTES)?;
     let members = (0..count).map(|_| get_member(from)).collect::<Result<_>>()?;
     from.finish()?;
-    Ok((cluster, prefix, ChangeCursor { listing, replicas, skipped, members }))
+    Ok((cluster, prefix, ChangeCursor { listing, replicas, skipped, members, barrier }))
+}
+
+fn get_barrier(from: &mut Reader) -> Result<Barrier> {
+    let (id, polls) = (from.u64("barrier")?, from.u8("polls")?);
+    let flags = from.flags("flags", IS_STALE | HAS_PROOF | HAS_NO_GAP | IS_TOTAL)?;
+    let proof = Proof { has_no_gap: flags & HAS_NO_GAP != 0, is_total: flags & IS_TOTAL != 0 };
+    Ok(Barrier { id, polls, is_stale: flags & IS_STALE != 0, proof: (flags & HAS_PROOF != 0).then_some(proof) })
 }
 
 fn get_member(from: &mut Reader) -> Result<(NodeId, MemberPosition)> {
     let node = NodeId(from.u64("node")?);
     let generation = from.varint("generation")?;
     let generation = u32::try_from(generation).map_err(|_| unknown_tag("generation", generation))?;
-    let is_lost = from.flag("flags")?;
+    let flags = from.flags("flags", IS_LOST | IS_SKIPPED | IS_WITNESS)?;
+    let [is_lost, is_skipped, is_witness] = [IS_LOST, IS_SKIPPED, IS_WITNESS].map(|bit| flags & bit != 0);
     let state = match from.u8("state")? {
         0 => ReadState::Unknown,
         1 => ReadState::At(LogPosition::get(from)?),
         2 => ReadState::Finished,
         tag => return Err(unknown_tag("state", tag)),
     };
-    Ok((node, MemberPosition { generation, state, is_lost }))
+    Ok((node, MemberPosition { generation, state, is_lost, is_skipped, is_witness }))
 }
 
 #[cfg(test)]
@@ -173,9 +264,26 @@ mod tests {
     fn cursor() -> ChangeCursor {
         let position = LogPosition { segment: SegmentName { boot: 2, index: 3 }, offset: 500 };
         let states = [ReadState::Unknown, ReadState::At(position), ReadState::Finished];
-        let member = |(node, state)| (NodeId(node), MemberPosition { generation: 1, state, is_lost: node == 1 });
+        let member =
+            |(node, state)| (NodeId(node), MemberPosition { is_lost: node == 1, ..MemberPosition::new(1, state) });
         let listing = Some((Partition(12), Some(Key::new("cart:4").unwrap())));
-        ChangeCursor { listing, replicas: 3, skipped: 1, members: (1..).zip(states).map(member).collect() }
+        ChangeCursor {
+            listing,
+            replicas: 3,
+            skipped: 1,
+            members: (1..).zip(states).map(member).collect(),
+            barrier: None,
+        }
+    }
+
+    #[test]
+    fn barrier_survives_encoding() {
+        let mut cursor = cursor();
+        let proof = Some(Proof { has_no_gap: true, is_total: false });
+        cursor.barrier = Some(Barrier { id: 9, polls: 2, is_stale: true, proof });
+        let member = MemberPosition { is_skipped: true, is_witness: true, ..cursor.members[&NodeId(2)] };
+        cursor.members.insert(NodeId(2), member);
+        assert_eq!(ChangeCursor::decode(&cursor.encode(CLUSTER, b""), CLUSTER, b""), Ok(cursor));
     }
 
     #[test]

@@ -4,5 +4,5 @@
 mod log;
 mod cursor;
 
-pub use self::cursor::{ChangeCursor, MemberPosition, ReadState};
+pub use self::cursor::{Barrier, ChangeCursor, MemberPosition, Proof, ReadState};
 pub use self::log::{LogBlock, LogPage, LogPosition, LogQuery, SegmentName};

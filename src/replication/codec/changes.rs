@@ -1,11 +1,12 @@
-//! The format of the reads of a change log, within the [RPCs](super::peer) that carry them.
+//! The format of reads of a change log and of polls for a barrier, within the [RPCs](super::peer) that carry them.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_wire::codec::{Reader, Result, UNLIMITED, flag, put_bytes16, put_key, put_list, put_option};
-use sloop_wire::limits::MAX_KEY_BYTES;
-use sloop_wire::types::WallTime;
+use sloop_wire::limits::{MAX_KEY_BYTES, MAX_NODES};
+use sloop_wire::types::{NodeId, WallTime};
 
 use crate::changes::{LogBlock, LogPage, LogPosition, LogQuery};
+use crate::peer::{Gather, Gathered};
 
 const IS_LOST: u8 = 1;
 const HAS_MORE: u8 = 2;
@@ -47,4 +48,32 @@ pub(super) fn get_log_page(from: &mut Reader) -> Result<LogPage> {
         })
     })?;
     Ok(LogPage { is_lost: flags & IS_LOST != 0, start, blocks, has_more: flags & HAS_MORE != 0 })
+}
+
+pub(super) fn put_gather(out: &mut BytesMut, gather: &Gather) {
+    out.put_u16_le(gather.partition.0);
+    out.put_u64_le(gather.barrier);
+    out.put_u64_le(gather.topology);
+    out.put_u8(gather.includes_replicas.into());
+}
+
+pub(super) fn get_gather(from: &mut Reader) -> Result<Gather> {
+    Ok(Gather {
+        partition: from.partition()?,
+        barrier: from.u64("barrier")?,
+        topology: from.u64("topology")?,
+        includes_replicas: from.flag("flags")?,
+    })
+}
+
+pub(super) fn put_gathered(out: &mut BytesMut, gathered: &Gathered) {
+    for nodes in [&gathered.fallbacks, &gathered.replicas] {
+        put_list(out, nodes.iter(), |out, node| out.put_u64_le(node.0));
+    }
+    out.put_u32_le(gathered.copies);
+}
+
+pub(super) fn get_gathered(from: &mut Reader) -> Result<Gathered> {
+    let mut nodes = || from.list("nodes", MAX_NODES, 8, |from| from.u64("node").map(NodeId));
+    Ok(Gathered { fallbacks: nodes()?, replicas: nodes()?, copies: from.u32("copies")? })
 }

@@ -27,6 +27,7 @@
 //! 0x36  withdraw  key, writer u64, number u64
 //! 0x37  hints     partition u16, node u64
 //! 0x38  changes   partition u16, prefix, flags u8 (1 from), [position], max_bytes u32
+//! 0x39  gather    partition u16, barrier u64, topology u64, flags u8 (1 from replicas too)
 //!
 //! kind  response  body
 //! 0xa0  stored
@@ -49,12 +50,13 @@
 //! 0xc1  promise   upper bound on the time u64, flags u8 (1 present), [versions]
 //! 0xc2  changes   generation u32, flags u8 (1 has a log), [flags u8 (1 lost, 2 more), position, count u32,
 //!                 blocks (time u64, position, count u32, keys)]
+//! 0xc3  gathered  nodes (fallbacks), nodes (replicas), copies u32
 //! 0xff  error     the request was not understood, and had no effect
 //!
 //! kind  both      body
 //! 0x2a  probe     flags u8 (1 bulk lane), send time u32, optional padding. It is echoed; id 0 reports progress
 //! ```
-//! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf and 0xc0 to 0xc2. `sets` defines bitmaps and sets of
+//! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf and 0xc0 to 0xc3. `sets` defines bitmaps and sets of
 //! partitions, [`versions`](crate::causality::encoding) defines versions and replacements,
 //! [`entries`](crate::causality::entries) defines entries, and the other fields are those of the client protocol. Both
 //! sides are authenticated cluster members, so a frame in either direction may be as large as the largest client
@@ -74,7 +76,9 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::ring_map::{get_layout_id, put_layout_id};
 use sloop_wire::types::{ActorId, NodeId, WallTime};
 
-use super::changes::{get_log_page, get_log_query, put_log_page, put_log_query};
+use super::changes::{
+    get_gather, get_gathered, get_log_page, get_log_query, put_gather, put_gathered, put_log_page, put_log_query,
+};
 use super::sets::{get_bitmap, get_partitions, put_bitmap, put_partitions};
 use crate::causality::encoding::{
     get_acceptor, get_ballot, get_history, get_replacements, get_versions, put_acceptor, put_ballot, put_history,
@@ -111,6 +115,7 @@ const QUORUM_READ: u8 = 0x35;
 const WITHDRAW: u8 = 0x36;
 const COUNT_HINTS: u8 = 0x37;
 const CHANGES: u8 = 0x38;
+const GATHER: u8 = 0x39;
 
 const STORED: u8 = 0xa0;
 const DIGEST_MATCH: u8 = 0xa1;
@@ -131,6 +136,7 @@ const OUTBID: u8 = 0xaf;
 const BACKLOG: u8 = 0xc0;
 const PROMISE: u8 = 0xc1;
 const LOG_PAGE: u8 = 0xc2;
+const GATHERED: u8 = 0xc3;
 
 const READS_USE_LAYOUT: u8 = 1;
 const IS_RESTRICTED: u8 = 2;
@@ -253,6 +259,7 @@ fn request_kind(request: &PeerRequest) -> u8 {
         PeerRequest::Withdraw { .. } => WITHDRAW,
         PeerRequest::CountHints { .. } => COUNT_HINTS,
         PeerRequest::Changes(..) => CHANGES,
+        PeerRequest::Gather(_) => GATHER,
         PeerRequest::List(_) => LIST,
         PeerRequest::Gc(_) => GC_REQUEST,
     }
@@ -302,6 +309,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
             out.put_u64_le(target.0);
         }
         PeerRequest::Ping(partition) => out.put_u16_le(partition.0),
+        PeerRequest::Gather(gather) => put_gather(out, gather),
         PeerRequest::Changes(partition, query) => {
             out.put_u16_le(partition.0);
             put_log_query(out, query);
@@ -358,6 +366,7 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
         COUNT_HINTS => PeerRequest::CountHints { partition: body.partition()?, target: NodeId(body.u64("node")?) },
         PING => PeerRequest::Ping(body.partition()?),
         CHANGES => PeerRequest::Changes(body.partition()?, Box::new(get_log_query(body)?)),
+        GATHER => PeerRequest::Gather(get_gather(body)?),
         RECOVER => PeerRequest::Recover(get_recover(body)?),
         GC_REQUEST => PeerRequest::Gc(Box::new(get_gc_request(body)?)),
         LIST => {
@@ -509,6 +518,10 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
             out.put_u32_le(*generation);
             put_option(out, page.as_deref(), put_log_page);
         }
+        PeerResponse::Gathered(gathered) => {
+            out.put_u8(GATHERED);
+            put_gathered(out, gathered);
+        }
         PeerResponse::Backlog(hints) => {
             out.put_u8(BACKLOG);
             out.put_u64_le(*hints);
@@ -589,6 +602,7 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
             generation: body.u32("generation")?,
             page: body.option("flags", get_log_page)?.map(Box::new),
         }),
+        GATHERED => Ok(PeerResponse::Gathered(Box::new(get_gathered(body)?))),
         BACKLOG => Ok(PeerResponse::Backlog(body.u64("hints")?)),
         PROMISE => Ok(PeerResponse::Promise {
             time_upper_bound: WallTime(body.u64("time")?),

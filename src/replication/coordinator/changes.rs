@@ -5,18 +5,22 @@
 //! logged it sees it. A minority of the logs may therefore be *lost*, and the cursor counts those that are.
 //!
 //! A cursor that starts with the existing keys first takes the ends of the logs, and then lists one page per request.
+//! A page that reaches the ends of the logs continues in `catch_up.rs` on request, or if a log was lost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use sloop_hedging::peers::PeerCore;
 use sloop_wire::message::{ChangedKeys, ListChanges, ListKeys, Outcome, Reply, Request, RequestOptions, ServerError};
 use sloop_wire::pager::Cursor;
 use sloop_wire::request::MAX_PAGE_LIMIT;
 use sloop_wire::ring::Partition;
 use sloop_wire::timeouts::CHANGE_READ_TIMEOUT;
-use sloop_wire::types::{Key, NodeId};
+use sloop_wire::types::NodeId;
 
+use super::catch_up::{self, Poll, Step};
 use super::context::{Progress, RequestContext};
 use crate::changes::{ChangeCursor, LogPage, LogPosition, LogQuery, MemberPosition, ReadState};
+use crate::ids::ClusterVersion;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult};
 use crate::quorum::Quorums;
 use crate::ring::{Standing, View};
@@ -36,6 +40,8 @@ pub(super) struct PendingChanges {
     /// The members that have been asked and have not responded, each with whether it is worth waiting for.
     in_flight: BTreeMap<NodeId, bool>,
     pages: BTreeMap<NodeId, LogPage>,
+    /// The page, while it waits for a poll of the shards.
+    poll: Option<(ChangedKeys, Box<Poll>)>,
 }
 
 impl PendingChanges {
@@ -45,17 +51,30 @@ impl PendingChanges {
         if view.epoch == 0 {
             return Err(ServerError::QuorumNotMet { needed: 1, got: 0 });
         }
-        let mut cursor = if is_first_page(&request) {
+        let mut cursor = if request.cursor == ListChanges::BARRIER {
+            if !has_barriers(view) {
+                return Err(ServerError::NotFinalized { needed: ClusterVersion::FIFTH.0, active: view.version.0 });
+            }
+            ChangeCursor::default()
+        } else if is_first_page(&request) {
             new_cursor(view)
         } else {
             ChangeCursor::decode(&request.cursor, view.cluster, &request.prefix)?
         };
-        update_members(&mut cursor, view);
-        Ok(PendingChanges { request, cursor, in_flight: BTreeMap::new(), pages: BTreeMap::new() })
+        if request.starts_catch_up() || !(request.is_catching_up() || cursor.has_losses()) {
+            cursor.barrier = None;
+        }
+        if !cursor.members.is_empty() {
+            update_members(&mut cursor, view);
+        }
+        Ok(PendingChanges { request, cursor, in_flight: BTreeMap::new(), pages: BTreeMap::new(), poll: None })
     }
 
     /// Lists the next existing keys, or else asks the members for their logs.
     pub(super) fn start(&mut self, cx: &mut RequestContext) -> Progress {
+        if self.cursor.members.is_empty() {
+            return self.start_without_logs(cx);
+        }
         if let Some((partition, after)) = self.cursor.listing.clone() {
             let quorum = read_quorum(cx.state.quorums);
             let options = RequestOptions { quorum, strict: true, ..self.request.options };
@@ -90,6 +109,18 @@ impl PendingChanges {
         self.reply_if_ready(cx)
     }
 
+    /// Continues a cursor that only waits for a barrier.
+    fn start_without_logs(&mut self, cx: &mut RequestContext) -> Progress {
+        let reachable = catch_up::reachable_members(cx.state);
+        let members = cx.state.view.members.iter().filter(|member| !member.is_removed).count();
+        if 2 * reachable.len() < members {
+            cx.fail_quorum(too_few_members(members, reachable.len()));
+            return Progress::Done;
+        }
+        let unresponsive = u16::try_from(members - reachable.len()).unwrap_or(u16::MAX);
+        self.catch_up(cx, ChangedKeys { unresponsive, ..ChangedKeys::default() }, reachable)
+    }
+
     /// Replies with a page of the existing keys.
     pub(super) fn on_listed(&mut self, cx: &mut RequestContext, outcome: Outcome) -> Progress {
         let outcome = outcome.and_then(|reply| {
@@ -101,7 +132,7 @@ impl PendingChanges {
                 Some(after) => Some((partition, Some(after))),
                 None => next_partition().partition().map(|partition| (partition, None)),
             };
-            Ok(self.to_reply(cx.state, page.keys, true, 0))
+            Ok(self.make_reply(cx.state, ChangedKeys { keys: page.keys, has_more: true, ..ChangedKeys::default() }))
         });
         cx.reply(outcome);
         Progress::Done
@@ -109,6 +140,9 @@ impl PendingChanges {
 
     /// Records a member's response, or the failure of its RPC.
     pub(super) fn on_response(&mut self, cx: &mut RequestContext, from: NodeId, response: PeerResult) -> Progress {
+        if self.poll.is_some() {
+            return Progress::Pending;
+        }
         self.in_flight.remove(&from);
         match response {
             Ok(PeerResponse::Changes { page: None, .. }) => {
@@ -131,8 +165,19 @@ impl PendingChanges {
         self.reply_if_ready(cx)
     }
 
+    /// Records a shard's response to a poll, or the failure of its RPC.
+    pub(super) fn on_gathered(&mut self, cx: &mut RequestContext, from: PeerCore, response: PeerResult) -> Progress {
+        if let Some((_, poll)) = &mut self.poll {
+            poll.on_response(from, response);
+        }
+        self.finish_poll(cx)
+    }
+
     /// Stops waiting for the slow members.
     pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
+        if self.poll.is_some() {
+            return self.finish_poll(cx);
+        }
         for is_awaited in self.in_flight.values_mut() {
             *is_awaited = false;
         }
@@ -141,9 +186,7 @@ impl PendingChanges {
 
     /// Returns the error of a coordinator that reaches too few members, so that the client asks another.
     pub(super) fn error(&self) -> ServerError {
-        let got = self.pages.len();
-        let narrow = |count| u8::try_from(count).unwrap_or(u8::MAX);
-        ServerError::QuorumNotMet { needed: narrow(self.open_logs().div_ceil(2).max(got + 1)), got: narrow(got) }
+        too_few_members(self.open_logs(), self.pages.len())
     }
 
     fn open_logs(&self) -> usize {
@@ -161,8 +204,11 @@ impl PendingChanges {
             can_start = self.cursor.skipped <= self.cursor.replicas / 2;
         }
         if 2 * self.pages.len() >= self.open_logs() && can_start {
-            let outcome = self.merge_pages(cx.state);
-            cx.reply(outcome);
+            let responsive = self.pages.keys().copied().collect();
+            match self.merge_pages(cx.state) {
+                Ok(page) => return self.catch_up(cx, page, responsive),
+                Err(error) => cx.reply(Err(error)),
+            }
         } else if self.in_flight.is_empty() {
             cx.fail_quorum(self.error());
         } else {
@@ -171,8 +217,34 @@ impl PendingChanges {
         Progress::Done
     }
 
+    /// Replies with a page, unless the cursor's barrier needs a poll first.
+    fn catch_up(&mut self, cx: &mut RequestContext, mut page: ChangedKeys, responsive: BTreeSet<NodeId>) -> Progress {
+        let has_all_logs = page.unresponsive == 0;
+        let is_wanted = self.request.is_catching_up() || (has_all_logs && self.cursor.has_losses());
+        if is_wanted && !page.has_more && has_barriers(&cx.state.view) {
+            match catch_up::advance(cx, &mut self.cursor, &self.request.prefix, responsive, has_all_logs) {
+                Step::Reply(status) => page.catch_up = Some(status),
+                Step::Poll(poll) => {
+                    self.poll = Some((page, poll));
+                    return self.finish_poll(cx);
+                }
+            }
+        }
+        cx.reply(Ok(self.make_reply(cx.state, page)));
+        Progress::Done
+    }
+
+    fn finish_poll(&mut self, cx: &mut RequestContext) -> Progress {
+        let Some((page, poll)) = self.poll.take_if(|(_, poll)| poll.is_over(cx.now())) else {
+            return Progress::Pending;
+        };
+        let (status, has_more) = poll.finish(cx.state, &mut self.cursor);
+        cx.reply(Ok(self.make_reply(cx.state, ChangedKeys { has_more, catch_up: Some(status), ..page })));
+        Progress::Done
+    }
+
     /// Advances the cursor past the members' pages, and returns their keys.
-    fn merge_pages(&mut self, state: &ShardState) -> Outcome {
+    fn merge_pages(&mut self, state: &ShardState) -> Result<ChangedKeys, ServerError> {
         let view = &*state.view;
         let unresponsive = self.open_logs() - self.pages.len();
         let too_few_logs = self.error();
@@ -181,6 +253,8 @@ impl PendingChanges {
         let cutoff = full_pages.filter_map(|page| Some(page.blocks.last()?.time)).min();
         let mut keys = Vec::new();
         let mut has_more = false;
+        let mut has_new_loss = false;
+        let mut voids_proof = false;
         for (node, member) in &mut self.cursor.members {
             let Some(LogPage { is_lost, start, mut blocks, has_more: is_full }) = self.pages.remove(node) else {
                 continue;
@@ -190,7 +264,11 @@ impl PendingChanges {
             let is_at_end = !is_full && count == blocks.len();
             blocks.truncate(count);
             has_more |= !is_at_end;
+            let is_skipped = member.state == ReadState::Unknown && !is_first_page(&self.request) && has_barriers(view);
             member.is_lost |= is_lost;
+            member.is_skipped |= is_skipped;
+            has_new_loss |= is_lost || is_skipped;
+            voids_proof |= is_lost && member.is_witness;
             member.state = if is_at_end && has_left_layout(view, *node) {
                 ReadState::Finished
             } else {
@@ -203,12 +281,12 @@ impl PendingChanges {
         if lost.count() + usize::from(self.cursor.skipped) > usize::from(self.cursor.replicas / 2) {
             return Err(if is_first_page(&self.request) { too_few_logs } else { ServerError::CursorExpired });
         }
-        if !has_more && unresponsive == 0 {
+        if has_new_loss {
+            on_loss(&mut self.cursor, voids_proof);
+        }
+        if !has_more && unresponsive == 0 && !(has_barriers(view) && self.cursor.has_losses()) {
             self.cursor.replicas = replica_count(view);
-            self.cursor.skipped = 0;
-            for member in self.cursor.members.values_mut() {
-                member.is_lost = false;
-            }
+            self.cursor.forget_losses();
         }
         if self.request.cursor.is_empty() {
             let first = Cursor::start(state.ring, &self.request.prefix).partition();
@@ -217,7 +295,8 @@ impl PendingChanges {
         }
         keys.sort_unstable_by(|a, b| a.ring_hash().cmp(&b.ring_hash()).then_with(|| a.cmp(b)));
         keys.dedup();
-        Ok(self.to_reply(state, keys, has_more, unresponsive))
+        let unresponsive = u16::try_from(unresponsive).unwrap_or(u16::MAX);
+        Ok(ChangedKeys { keys, has_more, unresponsive, ..ChangedKeys::default() })
     }
 
     /// Returns the highest number of a partition's replicas that have not responded.
@@ -233,13 +312,16 @@ impl PendingChanges {
         counts.max().unwrap_or(0) as u8
     }
 
-    fn to_reply(&self, state: &ShardState, keys: Vec<Key>, has_more: bool, unresponsive: usize) -> Reply {
+    /// Completes a page with the cursor, the quorum and, if the consumer has asked for it, the status.
+    fn make_reply(&self, state: &ShardState, page: ChangedKeys) -> Reply {
+        let reports_status = self.request.is_catching_up() && has_barriers(&state.view);
         Reply::Changes(ChangedKeys {
-            keys,
             cursor: self.cursor.encode(state.view.cluster, &self.request.prefix),
-            has_more,
-            unresponsive: u16::try_from(unresponsive).unwrap_or(u16::MAX),
+            // No page is complete until the other logs have made up for a lost one.
+            unresponsive: page.unresponsive.max((has_barriers(&state.view) && self.cursor.has_losses()).into()),
             quorum: read_quorum(state.quorums),
+            catch_up: reports_status.then(|| page.catch_up.unwrap_or_default()),
+            ..page
         })
     }
 }
@@ -252,27 +334,58 @@ fn is_first_page(request: &ListChanges) -> bool {
 fn new_cursor(view: &View) -> ChangeCursor {
     let members = view.records.iter().map(|record| {
         let state = if record.standing == Standing::Removed { ReadState::Finished } else { ReadState::Unknown };
-        (record.node, MemberPosition { generation: record.generation, state, is_lost: false })
+        (record.node, MemberPosition::new(record.generation, state))
     });
-    ChangeCursor { listing: None, replicas: u8::MAX, skipped: 0, members: members.collect() }
+    ChangeCursor { listing: None, replicas: u8::MAX, skipped: 0, members: members.collect(), barrier: None }
 }
 
 /// Adds the data directories that have joined since the cursor was returned, and marks those that are gone as lost. An
 /// entry that is newer than the view stays as it is.
 fn update_members(cursor: &mut ChangeCursor, view: &View) {
-    let unread = MemberPosition { generation: 0, state: ReadState::At(LogPosition::default()), is_lost: false };
+    let unread = MemberPosition::new(0, ReadState::At(LogPosition::default()));
+    // A cursor of cluster version 4 does not say which logs it has skipped.
+    let is_known = |member: &MemberPosition| member.is_skipped || member.state == ReadState::Unknown;
+    if has_barriers(view) && cursor.skipped > 0 && !cursor.members.values().any(is_known) {
+        for member in cursor.members.values_mut() {
+            member.is_skipped = true;
+        }
+    }
+    let mut has_new_loss = false;
     for record in view.records.iter() {
         let member = cursor.members.entry(record.node).or_insert(unread);
         if member.generation < record.generation {
             let is_lost = member.is_lost || member.is_being_read() || member.generation + 1 < record.generation;
-            *member = MemberPosition { generation: record.generation, is_lost, ..unread };
+            *member =
+                MemberPosition { generation: record.generation, is_lost, is_skipped: member.is_skipped, ..unread };
+            has_new_loss = true;
         }
         if member.generation == record.generation && record.standing == Standing::Removed {
+            has_new_loss |= member.is_being_read();
             member.is_lost |= member.is_being_read();
             member.state = ReadState::Finished;
         }
     }
+    if has_new_loss {
+        on_loss(cursor, true);
+    }
     cursor.replicas = cursor.replicas.min(replica_count(view));
+}
+
+/// Records that the consumer has missed a part of a log, on which its proof may have relied.
+fn on_loss(cursor: &mut ChangeCursor, voids_proof: bool) {
+    if let Some(barrier) = &mut cursor.barrier {
+        barrier.is_stale = true;
+        barrier.proof.take_if(|_| voids_proof);
+    }
+}
+
+fn has_barriers(view: &View) -> bool {
+    view.version >= ClusterVersion::FIFTH
+}
+
+fn too_few_members(members: usize, got: usize) -> ServerError {
+    let narrow = |count| u8::try_from(count).unwrap_or(u8::MAX);
+    ServerError::QuorumNotMet { needed: narrow(members.div_ceil(2).max(got + 1)), got: narrow(got) }
 }
 
 /// Returns the lowest number of replicas in a layout that writes use.
@@ -317,7 +430,11 @@ mod tests {
             let node = NodeId::from_name("joined");
             view.records = [NodeRecord { node, generation, standing }].into();
             update_members(&mut cursor, &view);
-            assert_eq!(cursor.members[&node], MemberPosition { generation, state, is_lost }, "{standing:?}");
+            assert_eq!(
+                cursor.members[&node],
+                MemberPosition { is_lost, ..MemberPosition::new(generation, state) },
+                "{standing:?}"
+            );
         }
     }
 }

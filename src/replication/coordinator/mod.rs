@@ -26,6 +26,8 @@ mod read_repair;
 pub(super) mod staleness;
 mod pending_page;
 mod list;
+mod coverage;
+mod catch_up;
 mod changes;
 mod write_spec;
 mod write;
@@ -150,6 +152,7 @@ impl ActiveRequest {
             }
             (ActiveRequest::Probe(probe), RequestRpc::Probe) => probe.on_response(cx, from, &response),
             (ActiveRequest::Changes(page), RequestRpc::Changes) => page.on_response(cx, from, response),
+            (ActiveRequest::Changes(page), RequestRpc::Gather(core)) => page.on_gathered(cx, (from, core), response),
             // The response belongs to an earlier phase or attempt.
             _ => Progress::Pending,
         }

@@ -53,6 +53,7 @@ impl fmt::Display for Event {
                     SessionKind::Transfer => "transfer",
                     SessionKind::Repair => "repair",
                     SessionKind::Cleanup => "cleanup",
+                    SessionKind::Gather => "gathering",
                 };
                 write!(f, "{kind} of partition {partition} failed and will be retried: {reason}")
             }
@@ -75,6 +76,8 @@ pub enum SessionKind {
     Repair,
     /// Pushes a partition that this node does not replicate to all of its replicas, and then deletes it locally.
     Cleanup,
+    /// Pulls what another replica or a fallback has of a partition, for a consumer that is catching up.
+    Gather,
 }
 
 /// Why a repair session or a garbage collection round has failed.

@@ -70,6 +70,33 @@ pub enum PeerRequest {
     CountHints { partition: Partition, target: NodeId },
     /// Read the node's change log, through the shard of this partition. Answered by [`PeerResponse::Changes`].
     Changes(Partition, Box<LogQuery>),
+    /// Pull the writes that other nodes hold of the shard's partitions. Answered by [`PeerResponse::Gathered`]. Needs
+    /// cluster version 5, and is the only request that a node also sends to its own cores.
+    Gather(Gather),
+}
+
+/// Asks a shard to gather what other nodes held when it first heard of a barrier.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Gather {
+    /// A partition of the shard.
+    pub partition: Partition,
+    /// The [id](crate::changes::Barrier::id) of the barrier.
+    pub barrier: u64,
+    /// A digest of the sender's layouts, and of the receiver's cores. The receiver must have the same.
+    pub topology: u64,
+    /// Whether to gather from the other replicas too, and not only from the fallbacks.
+    pub includes_replicas: bool,
+}
+
+/// How far a shard has come with a [`Gather`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Gathered {
+    /// The members from which it has all partitions that they do not replicate in every layout.
+    pub fallbacks: Vec<NodeId>,
+    /// The members from which it has all partitions that they do.
+    pub replicas: Vec<NodeId>,
+    /// Number of copies of partitions that it has gathered.
+    pub copies: u32,
 }
 
 /// Asks a replica whether a register is its newest one, and whether it has durably voted for it.
@@ -401,6 +428,8 @@ pub enum PeerResponse {
         /// The page, or `None` if the receiver keeps no log.
         page: Option<Box<LogPage>>,
     },
+    /// The progress of a [`PeerRequest::Gather`].
+    Gathered(Box<Gathered>),
     /// The receiver rejected the request.
     Rejected(Rejection),
 }
@@ -458,6 +487,7 @@ impl PeerRequest {
             PeerRequest::Forward(_) | PeerRequest::QuorumRead(_) | PeerRequest::Recover(_) => false,
             PeerRequest::Vote(vote) => vote.register().is_none_or(|register| !register.is_large()),
             PeerRequest::Ping(_) | PeerRequest::Confirm(_) => true,
+            PeerRequest::Gather(_) => false,
             PeerRequest::Offer(_) | PeerRequest::Sending(_) | PeerRequest::List(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) => false,
             PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } | PeerRequest::Changes(..) => false,
@@ -473,7 +503,7 @@ impl PeerRequest {
     pub fn is_write(&self) -> bool {
         match self {
             PeerRequest::Merge(_) | PeerRequest::Offer(_) => true,
-            PeerRequest::Fetch(_) | PeerRequest::List(_) | PeerRequest::Changes(..) => false,
+            PeerRequest::Fetch(_) | PeerRequest::List(_) | PeerRequest::Changes(..) | PeerRequest::Gather(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) | PeerRequest::Sending(_) => false,
             PeerRequest::Recover(_) | PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } => false,
             PeerRequest::Forward(request) => request.is_write(),
@@ -503,7 +533,7 @@ impl PeerRequest {
             PeerRequest::Confirm(Confirm { key, .. }) | PeerRequest::QuorumRead(key) => Some(key),
             PeerRequest::Withdraw { key, .. } => Some(key),
             PeerRequest::Forward(request) => request.key(),
-            PeerRequest::Changes(..) => None,
+            PeerRequest::Changes(..) | PeerRequest::Gather(_) => None,
             PeerRequest::Recover(_) | PeerRequest::Ping(_) | PeerRequest::CountHints { .. } => None,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Gc(_) => None,
         }
@@ -526,7 +556,7 @@ impl PeerRequest {
             PeerRequest::Ping(partition) | PeerRequest::CountHints { partition, .. } => *partition,
             PeerRequest::Recover(partitions) => partitions[0].0,
             PeerRequest::List(list) => list.partition,
-            PeerRequest::Changes(partition, _) => *partition,
+            PeerRequest::Changes(partition, _) | PeerRequest::Gather(Gather { partition, .. }) => *partition,
             PeerRequest::Gc(request) => request.partition,
         }
     }
@@ -611,7 +641,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
         PeerRequest::Fetch(_) | PeerRequest::Compare(_) => 0,
         PeerRequest::Vote(vote) => vote.register().map_or(0, |register| register.bytes()),
         PeerRequest::Sending(_) | PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => 0,
-        PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } => 0,
+        PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } | PeerRequest::Gather(_) => 0,
     };
     OVERHEAD_BYTES + payload_bytes
 }

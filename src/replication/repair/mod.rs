@@ -4,6 +4,7 @@
 //!   anti_entropy.rs   compares Merkle trees periodically, and confirms divergence ──┐
 //!   streaming/        partitions gained in a layout change, from every old replica ─┤
 //!                     data of partitions that this node does not replicate ─────────┤
+//!   gather.rs         copies that a consumer who is catching up waits for ──────────┤
 //!   schedule.rs       picks the next session; priority.rs orders the repairs ◀──────┘
 //!        ▼
 //!   session.rs        exchanges the keys of one partition ◀──▶ serve.rs, on the peer
@@ -15,6 +16,7 @@ mod anti_entropy;
 mod comparison;
 pub(crate) mod copy_check;
 mod divergence;
+mod gather;
 mod priority;
 mod schedule;
 pub(crate) mod serve;
@@ -28,6 +30,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use anti_entropy::AntiEntropy;
+use gather::Gathering;
 pub use priority::OLDEST_ONE_IN;
 use session::Session;
 pub(crate) use session::SessionInput;
@@ -40,7 +43,7 @@ use streaming::transfer::Transfers;
 use super::io::Effect;
 use super::limits::SESSION_BACKOFF;
 use super::merkle::MerkleTrees;
-use super::peer::{Rejection, RpcError};
+use super::peer::{PeerResult, Rejection, RpcError};
 use super::state::ShardState;
 pub use super::state::config::RepairOrder;
 use super::state::config::ShardConfig;
@@ -62,15 +65,17 @@ impl SessionKind {
             SessionKind::Repair if state.missing.len() > 0 => BackgroundWork::Restore,
             SessionKind::Repair => BackgroundWork::Repair,
             SessionKind::Cleanup => BackgroundWork::Cleanup,
+            SessionKind::Gather => BackgroundWork::Restore,
         }
     }
 }
 
-/// The repair sessions of one shard, and their three sources of work: anti-entropy, transfers and cleanup.
+/// The repair sessions of one shard, and their sources of work: anti-entropy, transfers, gathering and cleanup.
 #[derive(Debug)]
 pub(crate) struct Repair {
     pub(crate) anti_entropy: AntiEntropy,
     pub(crate) transfers: Transfers,
+    pub(crate) gathering: Gathering,
     cleanup: Cleanup,
     pub(crate) sessions: BTreeMap<SessionId, Session>,
     sessions_started: u64,
@@ -83,6 +88,7 @@ impl Repair {
         Repair {
             anti_entropy: AntiEntropy::new(config),
             transfers: Transfers::default(),
+            gathering: Gathering::default(),
             cleanup: Cleanup::default(),
             sessions: BTreeMap::new(),
             sessions_started: 0,
@@ -106,12 +112,14 @@ impl Repair {
         self.anti_entropy.on_view(state);
         self.transfers.on_view(state);
         self.cleanup.on_view(state);
+        self.gathering.reset(state);
         let layout = &state.view.layout;
         self.sessions.retain(|_, session| {
             let (partition, peer) = session.peer_replica();
             match session.kind {
                 SessionKind::Transfer => self.transfers.remaining.contains_key(&(partition, peer)),
                 SessionKind::Repair => state.is_replica(partition) && layout.is_replica(peer, partition),
+                SessionKind::Gather => false,
                 SessionKind::Cleanup => {
                     state.view.change.is_none() && layout.replicas(partition).eq(session.peers.iter().copied())
                 }
@@ -126,7 +134,8 @@ impl Repair {
         state.fences.unwatch_keys_of(partition);
         // The lost keys may hold dots of the current actor.
         state.actor.record_key_removal(partition);
-        self.sessions.retain(|_, session| session.partition != partition);
+        self.gathering.reset(state);
+        self.sessions.retain(|_, session| session.partition != partition && session.kind != SessionKind::Gather);
     }
 
     /// Puts a partition back into service, and starts to restore it if it lacks keys.
@@ -143,6 +152,7 @@ impl Repair {
 
     /// Starts or resumes everything that is due.
     pub(crate) fn on_tick(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
+        self.gathering.poll(state);
         if state.wal_failed {
             self.sessions.clear();
             return;
@@ -152,6 +162,13 @@ impl Repair {
         self.transfers.on_tick(state, trees);
         self.resume_sessions(state);
         self.start_sessions(state, trees);
+    }
+
+    /// Handles the response to a root comparison for a barrier.
+    pub(crate) fn on_gather_compared(&mut self, state: &mut ShardState, id: u64, from: NodeId, response: PeerResult) {
+        self.gathering.on_compared(id, from, response);
+        self.gathering.poll(state);
+        self.has_free_slot |= self.gathering.needs_session();
     }
 
     fn resume_sessions(&mut self, state: &mut ShardState) {
@@ -193,7 +210,7 @@ impl Repair {
         if let Err(reason) = result {
             self.on_failure(state, (partition, peer), &reason);
             state.effects.push(Effect::Event(Event::SessionFailed { kind: session.kind, partition, reason }));
-        } else if session.kind != SessionKind::Cleanup {
+        } else if matches!(session.kind, SessionKind::Transfer | SessionKind::Repair) {
             state.missing.on_copied(partition, peer);
         }
         match session.kind {
@@ -204,6 +221,7 @@ impl Repair {
             SessionKind::Repair => {
                 self.anti_entropy.on_session_ended(state, (partition, peer), succeeded, session.has_copied)
             }
+            SessionKind::Gather => self.gathering.finish((partition, peer), succeeded.then_some(session.barrier)),
             SessionKind::Cleanup => {
                 self.cleanup.on_session_ended(partition, succeeded);
                 if succeeded && !session.has_kept_keys {

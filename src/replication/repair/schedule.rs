@@ -1,4 +1,4 @@
-//! Schedules repair sessions: transfers first, then repairs, then cleanup, within the concurrency limits.
+//! Schedules repair sessions: gathering first, then transfers, repairs and cleanup, within the concurrency limits.
 //!
 //! Each kind of session has a few slots, and a peer core gets one of those for repairs. A session with a distant node
 //! mostly waits for the network, so all kinds share some [extra](crate::throttle::pipelining) slots, which are limited
@@ -44,7 +44,8 @@ impl Repair {
         while !state.wal_failed && state.has_capacity() {
             let id = SessionId(self.sessions_started + 1);
             let Some(mut session) = self
-                .next_transfer(state, id)
+                .next_gathering(state, id)
+                .or_else(|| self.next_transfer(state, id))
                 .or_else(|| self.next_repair(state, id))
                 .or_else(|| self.next_cleanup(state, id))
             else {
@@ -60,6 +61,23 @@ impl Repair {
             self.sessions.insert(id, session);
         }
         self.has_free_slot = false;
+    }
+
+    fn next_gathering(&mut self, state: &ShardState, id: SessionId) -> Option<Session> {
+        let kind = SessionKind::Gather;
+        if !self.gathering.needs_session() {
+            return None;
+        }
+        let slots = self.free_slots(state, kind)?;
+        // A paused node would tie up the slots.
+        let is_ready = |source @ (partition, node): PeerReplica| {
+            state.verdict(partition, node) < Verdict::Silent && self.can_start(state, &slots, source)
+        };
+        let source @ (partition, node) = self.gathering.queued().find(|source| is_ready(*source))?;
+        let mut session = Session::new(id, kind, partition, vec![node]);
+        session.is_extra = !slots.has_regular;
+        session.barrier = self.gathering.on_session_started(source);
+        Some(session)
     }
 
     /// Picks the next partition to transfer. The first source of a partition sends its data, so the partitions take

@@ -7,7 +7,7 @@
 //! While the local replica is being filled, the keys that it lacks are [ingested in bulk](crate::io::ingest). A key is
 //! known to be absent if the scan of the window did not find it and it has not been written since.
 //!
-//! A transfer only pulls, and a repair both pulls and pushes. A cleanup pushes each window to every replica in turn,
+//! Transfers and gathering only pull, and a repair also pushes. A cleanup pushes each window to every replica in turn,
 //! and then deletes it locally. A session succeeds only once all of its writes are durable.
 
 use std::collections::VecDeque;
@@ -54,6 +54,8 @@ pub(crate) struct Session {
     pub(super) has_kept_keys: bool,
     /// Whether the session has found versions that either side lacked.
     pub(super) has_copied: bool,
+    /// The number of the last barrier that a gathering serves.
+    pub(super) barrier: u64,
     stage: Stage,
     window: Window,
     exchange: Exchange,
@@ -123,6 +125,7 @@ impl Session {
             leaves: None,
             has_kept_keys: false,
             has_copied: false,
+            barrier: 0,
             stage: Stage::Scan,
             window: Window::default(),
             exchange: Exchange::default(),
@@ -206,7 +209,10 @@ impl Session {
         match (&self.stage, response) {
             (Stage::CompareLeaves(local), response) => {
                 let remote = peer_digests(self.peer(), response, local)?;
-                let leaves: LeafSet = differing_leaves(local, &remote).map(|(leaf, _)| leaf).collect();
+                // Most leaves of a fallback are empty, and have nothing to pull.
+                let is_wanted = |leaf: &LeafIndex| self.kind != SessionKind::Gather || remote[usize::from(leaf.0)] != 0;
+                let leaves: LeafSet =
+                    differing_leaves(local, &remote).map(|(leaf, _)| leaf).filter(is_wanted).collect();
                 self.leaves = Some(leaves);
                 if leaves.is_empty() {
                     self.stage = Stage::AwaitDurable;
@@ -344,7 +350,7 @@ impl Session {
             SessionKind::Cleanup => {
                 self.window.keys.iter().map(|entry| LeafIndex::of(state.ring, &entry.key)).collect()
             }
-            SessionKind::Transfer | SessionKind::Repair => self.window.leaves,
+            SessionKind::Transfer | SessionKind::Repair | SessionKind::Gather => self.window.leaves,
         };
         let skipped = self.keys_to_skip(state);
         let pull = Pull {
@@ -388,7 +394,9 @@ impl Session {
             state.stats.transferred_bytes += bytes;
         } else {
             state.stats.repair_keys_pulled += page.entries.len() as u64;
-            self.queue_unmatched_keys(state.ring, &page, &to_merge);
+            if self.kind != SessionKind::Gather {
+                self.queue_unmatched_keys(state.ring, &page, &to_merge);
+            }
         }
         let work = self.work(state);
         state.throttle.charge(state.now.instant, work, cost);

@@ -194,6 +194,22 @@ impl View {
         self.write_layouts().any(|layout| layout.is_replica(node, partition))
     }
 
+    /// Returns whether the node is a replica of the partition in every layout that writes use.
+    pub(crate) fn is_lasting_replica(&self, node: NodeId, partition: Partition) -> bool {
+        self.write_layouts().all(|layout| layout.is_replica(node, partition))
+    }
+
+    /// Returns a digest on which two nodes agree if they know the same layouts, data directories and cores of `node`.
+    pub(crate) fn topology_digest(&self, node: NodeId) -> u64 {
+        let mut layouts = Vec::from_iter(self.write_layouts().map(|layout| layout.id().hash));
+        layouts.sort_unstable();
+        let cores = self.member(node).map(|member| [member.cores.count.into(), member.cores.salt]);
+        let members = self.members.iter().filter(|member| self.write_layouts().any(|it| it.contains(member.node)));
+        let directories = members.map(|member| member.data_dir_id as u64);
+        let parts = layouts.into_iter().chain(cores.into_iter().flatten()).chain(directories);
+        seahash::hash(&Vec::from_iter(parts.flat_map(u64::to_le_bytes)))
+    }
+
     /// Returns whether reads already use the newest layout.
     pub fn reads_use_newest(&self) -> bool {
         self.layout.id() == self.newest_layout_id()

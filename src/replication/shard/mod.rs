@@ -471,7 +471,11 @@ impl Shard {
     ) {
         if !matches!(
             request,
-            PeerRequest::Gc(_) | PeerRequest::Ping(_) | PeerRequest::CountHints { .. } | PeerRequest::Changes(..)
+            PeerRequest::Gc(_)
+                | PeerRequest::Ping(_)
+                | PeerRequest::CountHints { .. }
+                | PeerRequest::Changes(..)
+                | PeerRequest::Gather(_)
         ) {
             self.gc.pace.on_request();
         }
@@ -546,6 +550,9 @@ impl Shard {
             PeerRequest::Recover(peer) => self.barriers.on_request(state, reply_to, peer, store.merkle_trees()),
             PeerRequest::List(list) => replica::on_list(state, reply_to, *list),
             PeerRequest::Changes(_, query) => replica::on_changes(state, reply_to, *query),
+            PeerRequest::Gather(gather) => {
+                self.repair.gathering.on_request(state, reply_to, gather, store.merkle_trees())
+            }
             // Garbage collection requires that both nodes use the same layout and that no layout change is in progress.
             PeerRequest::Gc(_) if sender.layout != state.view.newest_layout_id() || state.view.change.is_some() => {
                 let rejection = Rejection::LayoutMismatch(state.view.newest_layout_id());
@@ -597,6 +604,7 @@ impl Shard {
             RpcPurpose::TransferCheck(layout) => {
                 repair.transfers.on_checked(state.now.instant, layout, (partition, to), response)
             }
+            RpcPurpose::Gather(id) => repair.on_gather_compared(state, id, to, response),
             RpcPurpose::CopyCheck(layout) => copy_check::on_response(state, layout, (partition, to), response),
             RpcPurpose::Recover(jobs) => self.recovery.on_compared(state, &jobs, to, &response),
             RpcPurpose::Copy(id) => {
@@ -973,8 +981,11 @@ fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &Pee
     if needs_holder && state.view.must_not_store(request.partition(state.ring)) {
         return Some(Rejection::NotHolder);
     }
-    // For the same reason, a restricted node may copy registers only from one that knows its layout.
-    if matches!(request, PeerRequest::Recover(_)) && sender.is_restricted && sender.layout != local_layout {
+    // For the same reason, a restricted node may copy only from one that knows its layout.
+    if matches!(request, PeerRequest::Recover(_) | PeerRequest::Pull(_))
+        && sender.is_restricted
+        && sender.layout != local_layout
+    {
         return Some(Rejection::NotHolder);
     }
     state.fences.rejecting_fence(state.ring, sender, request).map(Rejection::StaleRound)

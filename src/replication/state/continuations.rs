@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::{LayoutId, Partition};
-use sloop_wire::types::{Instant, Key, NodeId};
+use sloop_wire::types::{CoreId, Instant, Key, NodeId};
 
 use crate::causality::VersionSet;
 use crate::hints::HintDelivery;
@@ -102,6 +102,8 @@ pub(crate) enum RequestRpc {
     },
     /// A read of a change log.
     Changes,
+    /// A poll of this core for a barrier.
+    Gather(CoreId),
 }
 
 /// The continuation of an RPC.
@@ -139,6 +141,8 @@ pub(crate) enum RpcPurpose {
     Compare(ComparisonId),
     /// A comparison before a transfer, which finds the gained partitions that are already in sync.
     TransferCheck(LayoutId),
+    /// The comparison with this number, which finds the copies that have nothing to gather.
+    Gather(u64),
     /// A scan that shows whether a replica of this layout can read its copy of a partition.
     CopyCheck(LayoutId),
     /// The comparison of registers for these jobs.

@@ -25,6 +25,8 @@ pub(crate) enum PendingResponse {
     Listing(Partition),
     /// The store has to read the change log.
     ChangeLog,
+    /// Other nodes' writes have to be gathered.
+    Gather,
     /// All earlier WAL records have to be fsynced before registers are compared.
     Barrier,
     /// Garbage collection has to read the keys of an `Agree` step.
@@ -62,7 +64,7 @@ impl PendingResponse {
             PendingResponse::Fetch(fetch) => Some(ring.partition(&fetch.key)),
             PendingResponse::Listing(partition) => Some(*partition),
             PendingResponse::Durable(_) | PendingResponse::Barrier | PendingResponse::Gc => None,
-            PendingResponse::Scan | PendingResponse::ChangeLog => None,
+            PendingResponse::Scan | PendingResponse::ChangeLog | PendingResponse::Gather => None,
         }
     }
 }

@@ -69,7 +69,7 @@ pub fn value_bytes(response: &PeerResponse) -> usize {
         PeerResponse::Outbid(_) | PeerResponse::Rejected(_) | PeerResponse::Backlog(_) => 0,
         PeerResponse::Digests(_) | PeerResponse::Rewound { .. } | PeerResponse::Gc(_) | PeerResponse::Wanted(_) => 0,
         PeerResponse::Page(page) => page.entries.iter().map(|(_, versions)| versions.bytes()).sum(),
-        PeerResponse::Acceptors(_) | PeerResponse::PerReplica(_) => 0,
+        PeerResponse::Acceptors(_) | PeerResponse::PerReplica(_) | PeerResponse::Gathered(_) => 0,
         PeerResponse::Pulled(page) => page.entries.bytes(),
         PeerResponse::Changes { page, .. } => {
             let blocks = page.iter().flat_map(|page| &page.blocks);

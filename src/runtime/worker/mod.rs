@@ -403,6 +403,11 @@ impl Worker {
 
     fn perform_effect(&mut self, effect: Effect) {
         match effect {
+            Effect::PeerRequest { to, partition, id, sender, request, deadline, .. }
+                if to == self.parts.driver.shard.view().me =>
+            {
+                self.request_own_core(self.parts.cores.core_of(partition), id, sender, request, deadline);
+            }
             Effect::PeerRequest { to, id, sender, request, traffic, deadline, .. } => {
                 let outbound = OutboundRequest { id, sender, deadline, request: &request, traffic };
                 self.send_peer_request(to, &outbound);

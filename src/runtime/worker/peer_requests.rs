@@ -9,12 +9,12 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use sloop_replication::codec::peer::{PeerEnvelope, Probe};
-use sloop_replication::ids::TicketId;
+use sloop_replication::ids::{PeerRequestId, TicketId};
 use sloop_replication::io::arrival::Arrival;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Input, SenderState};
 use sloop_replication::limits::MAX_PENDING_WRITE_BYTES;
-use sloop_replication::peer::{PeerRequest, PeerResponse, Rejection, peer_request_bytes};
+use sloop_replication::peer::{PeerRequest, PeerResponse, Rejection, RpcError, peer_request_bytes};
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{Refusal, Reply, Request, ServerError};
 use sloop_wire::timeouts::LINK_CHECK_INTERVAL;
@@ -28,6 +28,9 @@ use super::{Phase, Worker};
 use crate::net::inbound::{Connection, Protocol};
 use crate::net::lane::{Lane, value_bytes};
 
+/// Maximum number of requests that a shard has in flight to the cores of its own node, of which one may be stuck.
+const MAX_OWN_REQUESTS: usize = 4_096;
+
 /// The state of a worker as the server of its peers.
 #[derive(Default)]
 pub(super) struct InboundPeers {
@@ -35,6 +38,8 @@ pub(super) struct InboundPeers {
     requests: SlotMap<DefaultKey, Origin>,
     /// Bytes of the small and of the large requests that have been relayed to other workers.
     relayed_bytes: [usize; Lane::ALL.len()],
+    /// Number of requests of [`Origin::Shard`].
+    own_requests: usize,
     /// The bulk lane of each link, by the link's id.
     bulk_lanes: BTreeMap<CorrelationId, Weak<Connection>>,
     checked_at: Instant,
@@ -48,6 +53,8 @@ enum Origin {
     Direct(ReplyTo),
     /// A request for this worker's shard that another worker has relayed under its own ticket.
     Worker(CoreId, TicketId),
+    /// A request of this worker's shard to a core of this node.
+    Shard(PeerRequestId),
     /// A request that this worker has relayed. After a timeout, `reply_to` is `None`, but the bytes count until the
     /// other worker responds. This bounds the inbox of a worker that is stuck.
     Relayed { reply_to: Option<ReplyTo>, expires_at: Instant, bytes: usize },
@@ -132,6 +139,27 @@ impl Worker {
         }
     }
 
+    /// Passes a request of this worker's shard to a core of this node, which may be this one.
+    pub(super) fn request_own_core(
+        &mut self,
+        to: CoreId,
+        id: PeerRequestId,
+        sender: SenderState,
+        request: PeerRequest,
+        deadline: Instant,
+    ) {
+        if self.inbound_peers.own_requests >= MAX_OWN_REQUESTS {
+            return self.parts.driver.queue(Input::PeerResponse { request: id, response: Err(RpcError::NotAccepted) });
+        }
+        self.inbound_peers.own_requests += 1;
+        let ticket = self.inbound_peers.insert(Origin::Shard(id));
+        let arrival = Arrival::fresh(self.now.instant, deadline.since(self.now.instant));
+        let message = WorkerMessage::Relay { from: self.parts.id, ticket, sender, request, arrival };
+        if self.parts.inboxes[to.index()].send(message).is_err() {
+            self.respond(ticket, PeerResponse::Rejected(Rejection::ShuttingDown));
+        }
+    }
+
     /// Starts a request that the worker `from` has relayed under its ticket.
     pub(super) fn on_relayed_request(
         &mut self,
@@ -167,6 +195,10 @@ impl Worker {
                     response,
                     is_saturated,
                 });
+            }
+            Origin::Shard(request) => {
+                self.inbound_peers.own_requests -= 1;
+                self.parts.driver.queue(Input::PeerResponse { request, response: Ok(response) });
             }
             Origin::Relayed { reply_to, bytes, .. } => {
                 self.inbound_peers.relayed_bytes[Lane::of_size(bytes).index()] -= bytes;

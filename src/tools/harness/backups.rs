@@ -3,23 +3,19 @@
 //! A backup counts as one read of every key, which lasts as long as the command. The checker thus verifies that it has
 //! every key that had a value throughout, and only values that their keys can have had meanwhile.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
-use flate2::read::MultiGzDecoder;
-use serde::Deserialize;
 use sloop_checker::linearizable::{Reply, Request};
 use sloop_checker::{AchievedLevel, Action, History, Outcome};
-use sloop_client::{Key, Value};
+use sloop_client::Key;
 use sloop_loadgen::now;
-use sloop_wire::message::Field;
 use tokio::time::sleep;
 
+use crate::backup_file::{SavedKeys, parse};
+use crate::ledger::{Ledger, PREFIX, addresses};
 use crate::{Error, POLL_INTERVAL, Result, TestRun, redis_keys};
 
 /// Minimum time from the end of one backup to the start of the next.
@@ -29,31 +25,13 @@ const BACKUP_INTERVAL: Duration = Duration::from_secs(3);
 const LEVEL: AchievedLevel =
     AchievedLevel { n: 3, quorum: 2, replicas: 2, fallbacks: 0, degraded: false, stale_ms: None };
 
-/// The values and counters of each key in a backup.
-type SavedKeys = BTreeMap<Key, Vec<(Option<Field>, Value)>>;
-
-/// A line of a backup. The header and the trailer have no key, and all keys of the workloads are text.
-#[derive(Deserialize)]
-struct Line {
-    key: Option<String>,
-    #[serde(default)]
-    siblings: Vec<Sibling>,
-}
-
-#[derive(Deserialize)]
-#[serde(untagged, rename_all_fields = "camelCase")]
-enum Sibling {
-    Text { value: String, counter: Option<String> },
-    Binary { value_base64: String },
-}
-
 impl TestRun<'_> {
     /// Takes one backup after another until the run is over. Each starts during a fault, and may therefore fail.
-    pub(crate) async fn take_backups(&self, dir: &Path) -> Result<()> {
+    pub(crate) async fn take_backups(&self, dir: &Path, ledger: &Ledger) -> Result<()> {
         let mut next_backup = Duration::ZERO;
         while !self.is_over() {
             if self.active_faults.get() > 0 && self.log.elapsed() >= next_backup {
-                match self.take_backup(dir).await {
+                match self.take_backup(dir, ledger).await {
                     Err(Error::Retryable(reason)) => self.log.progress(&format!("a backup failed: {reason}"))?,
                     result => result?,
                 }
@@ -65,22 +43,22 @@ impl TestRun<'_> {
     }
 
     /// Takes a backup, using a file in `dir`, and records it. Returns [`Error::Retryable`] unless it is complete.
-    pub(crate) async fn take_backup(&self, dir: &Path) -> Result<()> {
+    pub(crate) async fn take_backup(&self, dir: &Path, ledger: &Ledger) -> Result<()> {
         let path = dir.join("backup");
-        let mut addresses: Vec<String> = self.addresses().iter().map(ToString::to_string).collect();
-        let first = (self.checked_backups.get() + self.failed_backups.get()) as usize % addresses.len();
-        addresses.rotate_left(first);
+        let addresses = addresses(self, (self.checked_backups.get() + self.failed_backups.get()) as usize);
         // The sooner a backup finishes, the fewer values the checker accepts.
-        let args = ["backup", "create", &path.to_string_lossy(), "--jobs", "16", "--addr", &addresses.join(",")];
+        let args = ["backup", "create", &path.to_string_lossy(), "--jobs", "16", "--addr", &addresses];
 
         self.log.event("a backup starts")?;
-        let start = now();
+        let (start, acked) = (now(), ledger.acked());
         let summary = self.run_cli(0, &args).await.inspect_err(|_| self.failed_backups.update(|count| count + 1))?;
         let end = now();
         self.log.event(summary.trim())?;
 
-        let saved = parse(File::open(&path)?)
+        let mut saved = parse(File::open(&path)?)
             .map_err(|error| Error::Failed(format!("cannot read the complete backup {}: {error}", path.display())))?;
+        ledger.check(acked, &path.to_string_lossy(), |key| saved.contains_key(key))?;
+        saved.retain(|key, _| !key.as_bytes().starts_with(PREFIX.as_bytes()));
         fs::remove_file(&path)?;
         let mut recorder = self.recorder.borrow_mut();
         recorder.collect()?;
@@ -89,28 +67,6 @@ impl TestRun<'_> {
         self.checked_backups.update(|count| count + 1);
         Ok(())
     }
-}
-
-/// Returns the values of each key in a backup.
-fn parse(backup: impl Read) -> io::Result<SavedKeys> {
-    let mut saved = BTreeMap::new();
-    for line in BufReader::new(MultiGzDecoder::new(backup)).lines() {
-        let Line { key: Some(key), siblings } = serde_json::from_str(&line?)? else { continue };
-        let key = Key::new(key).map_err(io::Error::other)?;
-        let mut values = vec![];
-        for sibling in siblings {
-            let (counter, bytes) = match sibling {
-                Sibling::Text { value, counter } => (counter, value.into_bytes()),
-                Sibling::Binary { value_base64 } => (None, BASE64.decode(value_base64).map_err(io::Error::other)?),
-            };
-            let field = counter.map(|name| Field { name: name.into(), is_counter: true });
-            values.push((field, Value::new(bytes).map_err(io::Error::other)?));
-        }
-        if saved.insert(key.clone(), values).is_some() {
-            return Err(io::Error::other(format!("it has the key {key} twice")));
-        }
-    }
-    Ok(saved)
 }
 
 /// Returns the reads that a backup amounts to, for all keys in it or in the history.
@@ -147,10 +103,13 @@ fn reads(history: &History, saved: SavedKeys) -> Vec<(Key, Action, Outcome)> {
 mod tests {
     use std::io::Write;
 
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD as BASE64;
     use flate2::Compression;
     use flate2::write::GzEncoder;
     use sloop_checker::Replaces;
     use sloop_checker::linearizable::Condition;
+    use sloop_client::Value;
 
     use super::*;
     use crate::clients::HistoryRecorder;

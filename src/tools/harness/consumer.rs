@@ -13,6 +13,7 @@ use sloop_loadgen::workload::Rng;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
+use crate::ledger::addresses;
 use crate::{Error, POLL_INTERVAL, Result, TestRun};
 
 /// The longest time for which a consumer runs before it is killed, in milliseconds.
@@ -112,7 +113,7 @@ impl Consumer {
         }
         let copy = self.copy.take();
         let mut dump = Keys::default();
-        dump.apply(&run.run_cli(0, &["dump", "--addr", &addresses(run)]).await?)?;
+        dump.apply(&run.run_cli(0, &["dump", "--addr", &addresses(run, 0)]).await?)?;
         let mut compared = 0;
         for key in BTreeSet::from_iter(copy.0.keys().chain(dump.0.keys())) {
             let (copied, dumped) = (copy.0.get(key), dump.0.get(key));
@@ -126,7 +127,7 @@ impl Consumer {
     }
 
     fn command(&self, run: &TestRun<'_>, options: &[&str]) -> io::Result<Command> {
-        let mut command = Command::from(run.cluster.borrow().cli(0, &["changes", "--addr", &addresses(run)]));
+        let mut command = Command::from(run.cluster.borrow().cli(0, &["changes", "--addr", &addresses(run, 0)]));
         command.arg("--cursor-file").arg(&self.cursor_file).args(options).kill_on_drop(true);
         command.stdout(File::create(&self.output_file)?).stderr(Stdio::piped());
         Ok(command)
@@ -148,8 +149,4 @@ fn check_exit(output: &Output) -> Result<()> {
 
 fn exit_error(output: &Output) -> Error {
     Error::Failed(format!("sloop changes: {}", String::from_utf8_lossy(&output.stderr).trim()))
-}
-
-fn addresses(run: &TestRun<'_>) -> String {
-    Vec::from_iter(run.addresses().iter().map(ToString::to_string)).join(",")
 }

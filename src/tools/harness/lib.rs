@@ -21,6 +21,8 @@ pub mod event_log;
 mod nemesis;
 mod quiesce;
 mod topology;
+mod backup_file;
+mod ledger;
 mod backups;
 mod consumer;
 pub mod torture;
@@ -41,6 +43,7 @@ use tokio::time::timeout;
 pub use self::clients::OpCounts;
 use self::clients::{ClientGroup, HistoryRecorder};
 use self::event_log::EventLog;
+pub use self::ledger::IncrementalBackups;
 use self::local::{ClusterConfig, LocalCluster, LocalNode, Membership};
 use self::process::is_clean_exit;
 use self::proxy::Proxy;
@@ -94,6 +97,8 @@ pub struct TestRun<'a> {
     are_faults_held: Cell<bool>,
     /// Number of transient faults in progress.
     active_faults: Cell<usize>,
+    /// Whether a topology change is in progress that restarts a node or destroys its disk.
+    is_change_disruptive: Cell<bool>,
     /// The time after which no fault starts.
     deadline: Cell<Duration>,
     /// Number of times that the cluster was quiesced and all keys were read.
@@ -115,6 +120,7 @@ impl<'a> TestRun<'a> {
             are_faults_paused: Cell::default(),
             are_faults_held: Cell::default(),
             active_faults: Cell::default(),
+            is_change_disruptive: Cell::default(),
             deadline: Cell::default(),
             quiescent_checks: Cell::default(),
             checked_backups: Cell::default(),

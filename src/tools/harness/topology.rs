@@ -32,7 +32,9 @@ impl TestRun<'_> {
                 self.resume();
                 sleep(random_millis(&mut rng, 0, 1_500)).await;
             }
+            self.is_change_disruptive.set(change.loses_disk() || change == TopologyChange::RollingRestart);
             self.change(change, index, 1 + rng.below(3) as u32).await?;
+            self.is_change_disruptive.set(false);
             after_change().await;
         }
         Ok(())

@@ -1,9 +1,9 @@
 //! `sloop torture`: injects random faults into a local cluster, and checks the history of its clients.
 //!
 //! Up to two transient faults and one topology change overlap. The seed determines the faults and the numbers of cores,
-//! but not the timing of the processes. Backups are taken meanwhile, and a consumer follows the changes. At the end,
-//! the cluster recovers, all keys are read through every node and backed up once more, and the history and the
-//! consumer's copy are checked.
+//! but not the timing of the processes. Full and incremental backups are taken meanwhile, and a consumer follows the
+//! changes. At the end, the cluster recovers, all keys are read through every node and backed up once more, and the
+//! history and the consumer's copy are checked.
 //!
 //! A node loses its disk only after all replicas have converged, so with W = 2 every write survives on some replica.
 //! Only one disk is lost at a time, so a majority of the replicas of each linearizable key keep theirs. The
@@ -21,6 +21,7 @@ use crate::consumer::Consumer;
 use crate::cores::RandomCores;
 use crate::event_log::EventLog;
 use crate::faults::{FAULTS, TOPOLOGY_CHANGES};
+use crate::ledger::{IncrementalBackups, Ledger};
 use crate::local::ClusterConfig;
 use crate::network::Delays;
 use crate::workloads::{ClientWorkload, RedisKeys};
@@ -80,6 +81,8 @@ pub struct TortureReport {
     pub checked_backups: u64,
     /// Number of backups that reported an error, which they may during faults.
     pub failed_backups: u64,
+    /// The backups of a chain, which are taken every few seconds.
+    pub incremental_backups: IncrementalBackups,
     pub counts: OpCounts,
     /// The error that ended the run early, if any, followed by the violations in the history.
     pub failures: Vec<String>,
@@ -108,8 +111,13 @@ pub async fn run(config: &TortureConfig, progress: &dyn Fn(&str)) -> Result<Tort
     let run = TestRun::new(cluster_config, recorder, EventLog::create(&config.dir, kinds, progress)?);
     run.log.progress(&announcement)?;
 
-    let result = inject_and_recover(&run, config, &mut rng).await;
+    let ledger = Ledger::new(&config.dir);
+    let result = inject_and_recover(&run, config, &ledger, &mut rng).await;
     let mut failures = Vec::from_iter(run.failure_reason(result).await?);
+    let incremental_backups @ IncrementalBackups { mild_attempts, mild_complete, .. } = ledger.results.take();
+    if mild_attempts >= 10 && 10 * mild_complete < 9 * mild_attempts {
+        failures.push(format!("only {mild_complete} of {mild_attempts} incremental backups tolerated one faulty node"));
+    }
     run.log.event("checking the history")?;
     let elapsed = run.log.elapsed();
     run.stop_clients()?;
@@ -122,6 +130,7 @@ pub async fn run(config: &TortureConfig, progress: &dyn Fn(&str)) -> Result<Tort
         quiescent_checks: run.quiescent_checks.get(),
         checked_backups: run.checked_backups.get(),
         failed_backups: run.failed_backups.get(),
+        incremental_backups,
         counts: recorder.counts().clone(),
         failures,
         elapsed,
@@ -140,7 +149,7 @@ pub(crate) fn cluster_config(program: PathBuf, dir: &Path, seed: u64) -> Cluster
     }
 }
 
-async fn inject_and_recover(run: &TestRun<'_>, config: &TortureConfig, rng: &mut Rng) -> Result<()> {
+async fn inject_and_recover(run: &TestRun<'_>, config: &TortureConfig, ledger: &Ledger, rng: &mut Rng) -> Result<()> {
     start_nodes_and_clients(run, config).await?;
     let consumer = Consumer::new(&config.dir);
     consumer.catch_up(run).await?;
@@ -149,7 +158,8 @@ async fn inject_and_recover(run: &TestRun<'_>, config: &TortureConfig, rng: &mut
         run.inject_faults(rng.split()),
         run.inject_faults(rng.split()),
         run.inject_changes(config.nodes, rng.split(), async || consumer.wait_for_complete_page(run).await),
-        run.take_backups(&config.dir),
+        run.take_backups(&config.dir, ledger),
+        ledger.run(run),
         consumer.follow(run, rng.split()),
         monitor(run),
     )?;
@@ -157,7 +167,7 @@ async fn inject_and_recover(run: &TestRun<'_>, config: &TortureConfig, rng: &mut
     run.quiesce().await?;
     let keys = consumer.check(run).await?;
     run.log.progress(&format!("the copy of a consumer of changes equals a dump in {keys} keys"))?;
-    match run.take_backup(&config.dir).await {
+    match run.take_backup(&config.dir, ledger).await {
         Err(Error::Retryable(reason)) => {
             Err(Error::Failed(format!("the cluster is idle, but a backup failed: {reason}")))
         }

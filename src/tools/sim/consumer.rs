@@ -1,4 +1,4 @@
-//! The simulated consumer of the change feed. It reports what it sees to the `change_feed` invariant.
+//! The simulated consumer of the change feed. It reports what it sees to the `change_feed` and `catch_up` invariants.
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use bytes::Bytes;
 use sloop_wire::message::{
     ChangedKeys, Get, ListChanges, Outcome, ReadResult, Reply, Request, RequestOptions, ServerError,
 };
+use sloop_wire::timeouts::CHANGE_POLL_INTERVAL;
 use sloop_wire::types::{Instant, Key};
 
 use crate::call::{RECONNECT_DELAY, on_reply, send_to_node};
@@ -35,6 +36,17 @@ pub(super) struct Consumer {
     /// The page whose keys are being read, and when it was requested. Its last key is next.
     page: Option<(ChangedKeys, Instant)>,
     stage: Stage,
+    /// When it asked to catch up, and whether a node has answered that request.
+    asked: Option<(Instant, bool)>,
+    dump: Option<Dump>,
+}
+
+/// A dump, for which the consumer interrupts its feed.
+struct Dump {
+    started_at: Instant,
+    cursor: String,
+    /// Once it has passed its barrier, the keys that are left and their quorum.
+    keys: Option<(Vec<Key>, u8)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,6 +71,8 @@ impl Consumer {
             cursor,
             page: None,
             stage: Stage::Following,
+            asked: None,
+            dump: None,
         }
     }
 
@@ -75,6 +89,8 @@ impl Consumer {
     /// Makes the consumer read all changes of a quiescent cluster, and then compare its copy with the data.
     pub(super) fn catch_up(&mut self, env: &mut Env) {
         self.stage = Stage::CatchingUp;
+        self.asked = None;
+        self.dump.take_if(|_| self.sent_at.is_none());
         self.wake(env);
     }
 
@@ -95,12 +111,21 @@ impl Consumer {
             return self.schedule(RECONNECT_DELAY, env);
         }
         let options = RequestOptions { timeout_ms: TIMEOUT_MS, ..RequestOptions::default() };
-        let request = match self.next_key() {
-            Some(key) => {
+        let changes = |cursor: &String| ListChanges { prefix: Bytes::new(), cursor: cursor.clone(), options };
+        let request = match (&self.dump, self.next_key()) {
+            (Some(Dump { keys: Some((keys, quorum)), .. }), _) => {
+                let key = keys.last().expect("a dump ends with its last key").clone();
+                Request::Get(Get { options: RequestOptions { quorum: *quorum, ..options }, ..Get::new(key) })
+            }
+            (Some(dump), _) => Request::Changes(changes(&dump.cursor).catching_up(dump.cursor == ListChanges::BARRIER)),
+            (None, Some(key)) => {
                 let quorum = self.page.as_ref().filter(|_| !key.is_linearizable()).map_or(0, |(page, _)| page.quorum);
                 Request::Get(Get { options: RequestOptions { quorum, ..options }, ..Get::new(key.clone()) })
             }
-            None => Request::Changes(ListChanges { prefix: Bytes::new(), cursor: self.cursor.clone(), options }),
+            (None, None) => Request::Changes(match self.asked {
+                Some((_, is_answered)) => changes(&self.cursor).catching_up(!is_answered),
+                None => changes(&self.cursor),
+            }),
         };
         self.calls += 1;
         self.sent_at = Some(env.now);
@@ -120,8 +145,14 @@ impl Consumer {
         let Some(sent_at) = self.sent_at.take_if(|_| number == self.calls) else { return };
         on_reply(env, CallId { client: self.client, number }, &outcome);
         let mut delay = Duration::from_micros(50);
+        if let Some(dump) = self.dump.take() {
+            return self.continue_dump(dump, outcome, env);
+        }
         match outcome {
             Ok(Ok(Reply::Changes(page))) => {
+                if let Some((_, is_answered)) = &mut self.asked {
+                    *is_answered = true;
+                }
                 observe(env, FeedEvent::Page { page: &page, from: &self.cursor });
                 if page.keys.is_empty() && page.is_complete() && self.stage == Stage::CatchingUp {
                     observe(env, FeedEvent::Complete { requested_at: sent_at });
@@ -140,12 +171,15 @@ impl Consumer {
                 self.cursor.clear();
             }
             // The quorum of the page may exceed the replicas that a smaller layout has left.
-            Ok(Err(ServerError::QuorumImpossible { .. })) => self.page = None,
+            Ok(Err(ServerError::QuorumImpossible { .. })) => self.forget_page(),
             _ => delay = RECONNECT_DELAY,
         }
         if let Some((page, requested_at)) = self.page.take_if(|(page, _)| page.keys.is_empty()) {
             if page.is_complete() {
                 observe(env, FeedEvent::Complete { requested_at });
+            }
+            if let Some((asked_at, _)) = self.asked.take_if(|_| is_done(&page)) {
+                observe(env, FeedEvent::Proven { asked_at });
             }
             if !page.has_more {
                 delay = self.rng.duration(Duration::from_millis(1), Duration::from_millis(50));
@@ -155,9 +189,43 @@ impl Consumer {
         if matches!(&self.stage, Stage::Auditing(keys) if keys.is_empty()) {
             self.stage = Stage::Following;
         } else if self.stage == Stage::Following {
-            delay += self.misbehave();
+            delay += self.misbehave(env.now);
         }
         self.schedule(delay, env);
+    }
+
+    fn continue_dump(&mut self, mut dump: Dump, outcome: Result<Outcome, CoveragePoint>, env: &mut Env) {
+        let mut delay = Duration::from_micros(50);
+        match (outcome, &mut dump.keys) {
+            (Ok(Ok(Reply::Changes(page))), _) if is_done(&page) => {
+                let keys = env.checker.model.keys.keys().filter(|key| !key.is_linearizable());
+                dump.keys = Some((keys.cloned().collect(), page.quorum));
+            }
+            (Ok(Ok(Reply::Changes(page))), _) => {
+                dump.cursor = page.cursor;
+                delay = CHANGE_POLL_INTERVAL;
+            }
+            (outcome, Some((keys, quorum))) => {
+                let key = keys.pop().expect("the key was requested");
+                // The quorum of the barrier is no majority if replicas have been added since.
+                if let Ok(Ok(Reply::Read(found))) = outcome
+                    && (*quorum == 0 || *quorum > found.quorum.n / 2)
+                {
+                    observe(env, FeedEvent::Dumped { key: &key, asked_at: dump.started_at, found: &found });
+                }
+            }
+            (_, None) => return self.schedule(RECONNECT_DELAY, env),
+        }
+        if self.stage == Stage::Following && dump.keys.as_ref().is_none_or(|(keys, _)| !keys.is_empty()) {
+            self.dump = Some(dump);
+        }
+        self.schedule(delay, env);
+    }
+
+    /// Goes back to the last cursor, whose barrier may be older than the last request to catch up.
+    fn forget_page(&mut self) {
+        self.page = None;
+        self.asked = None;
     }
 
     fn on_read(&mut self, found: Option<&ReadResult>, started_at: Instant, env: &mut Env) {
@@ -169,19 +237,28 @@ impl Consumer {
         }
     }
 
-    /// Sometimes forgets the current page, or the cursor too. Returns the length of a pause.
-    fn misbehave(&mut self) -> Duration {
+    /// Sometimes forgets the current page, or the cursor too, asks to catch up, or starts a dump. Returns the length of
+    /// a pause.
+    fn misbehave(&mut self, now: Instant) -> Duration {
         match self.rng.below(1_000) {
-            0..10 => self.page = None,
+            0..10 => self.forget_page(),
             10..12 => {
-                self.page = None;
+                self.forget_page();
                 self.cursor.clear();
             }
             12..16 => return self.rng.duration(Duration::ZERO, MAX_PAUSE),
+            16..200 if self.page.is_none() && self.asked.is_none() => self.asked = Some((now, false)),
+            200..230 if self.page.is_none() => {
+                self.dump = Some(Dump { started_at: now, cursor: ListChanges::BARRIER.to_owned(), keys: None });
+            }
             _ => {}
         }
         Duration::ZERO
     }
+}
+
+fn is_done(page: &ChangedKeys) -> bool {
+    page.catch_up.as_ref().is_some_and(|status| status.is_done)
 }
 
 fn observe(env: &mut Env, event: FeedEvent<'_>) {

@@ -135,6 +135,7 @@ points! {
         CheckedVote "vote of an acceptor",
         CheckedLiveness "request that had to succeed",
         CheckedChangePage "complete page of changes",
+        CheckedSloppyCatchUp "sloppy write checked after catching up",
         CheckedCopiedKey "key compared with a consumer's copy",
         CheckedRoundTrips "linearizable request without faults",
     }
@@ -282,7 +283,7 @@ impl Coverage {
             PeerRequest::Confirm(_) => CoveragePoint::RequestConfirm,
             PeerRequest::QuorumRead(_) => CoveragePoint::RequestQuorumRead,
             PeerRequest::Ping(_) => CoveragePoint::RequestPing,
-            PeerRequest::List(_) | PeerRequest::Changes(..) => CoveragePoint::RequestList,
+            PeerRequest::List(_) | PeerRequest::Changes(..) | PeerRequest::Gather(_) => CoveragePoint::RequestList,
             PeerRequest::Gc(gc) => match gc.step {
                 GcStep::Agree(_) => CoveragePoint::RoundAgree,
                 GcStep::Drain => CoveragePoint::RoundDrain,

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-pub use changes::{ChangedKeys, ListChanges};
+pub use changes::{CatchUpStatus, ChangedKeys, ListChanges};
 pub use copy::{KeyCopy, SavedValue};
 pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition, parse_integer};
 pub use error::{ContextError, Precondition, ServerError, VersionLimit, describe_failed_write};

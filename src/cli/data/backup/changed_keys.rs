@@ -6,15 +6,16 @@ use sloop_client::{Changes, Client, Error, Key, ServerError};
 
 use super::chain;
 use crate::command::{CliError, print_stderr};
-use crate::data::changes::{feed_error, next_page};
-use crate::data::retry::with_retries;
+use crate::data::catch_up::{CatchUp, name_down_nodes, next_page};
+use crate::data::changes::feed_error;
 
 /// Approximate memory for the keys of one round. A key is read once per round, however often it has changed.
 const MAX_ROUND_BYTES: usize = 64 * 1024 * 1024;
 
 /// Returns the cursor for a full backup that is about to start, or `None` if the cluster has no change feed.
 pub(super) async fn current_cursor(client: &Client, prefix: &[u8]) -> Option<String> {
-    match client.changes(prefix.to_vec()).from_now().without_values().next_page().await {
+    let mut feed = client.changes(prefix.to_vec()).from_now().without_values();
+    match Box::pin(next_page(client, &mut feed, false)).await {
         Ok(page) => Some(page.cursor),
         Err(Error::Server(ServerError::ChangesDisabled { .. } | ServerError::NotFinalized { .. })) => None,
         Err(error) => {
@@ -26,26 +27,22 @@ pub(super) async fn current_cursor(client: &Client, prefix: &[u8]) -> Option<Str
 
 /// Iterates over the keys that have changed since a cursor, in rounds of bounded size.
 pub(super) struct ChangedKeyReader {
+    client: Client,
     feed: Changes,
+    catch_up: CatchUp,
     /// The position after the keys that have been returned.
     pub(super) cursor: String,
-    /// The R for reading the keys: the cluster's own, but at least a majority.
+    /// The R for reading the keys.
     pub(super) quorum: u8,
-    majority: u8,
     is_caught_up: bool,
 }
 
 impl ChangedKeyReader {
-    pub(super) async fn open(client: &Client, prefix: &[u8], cursor: String) -> Result<ChangedKeyReader, CliError> {
-        // The reply to any get reports N and R.
-        let key = if prefix.is_empty() { b"a" } else { prefix };
-        let quorum = with_retries(|| client.cluster_wide_quorum()).await?;
-        let get = || if key.starts_with(b"=") { client.get(key) } else { client.get(key).quorum(quorum) };
-        let entry = with_retries(get).await?;
-        let majority = entry.quorum_report().n / 2 + 1;
-        let quorum = entry.quorum_report().required.max(majority);
-        let feed = client.changes(prefix.to_vec()).after(cursor.clone()).without_values();
-        Ok(ChangedKeyReader { feed, cursor, quorum, majority, is_caught_up: false })
+    pub(super) fn new(client: &Client, prefix: &[u8], cursor: String) -> ChangedKeyReader {
+        let mut feed = client.changes(prefix.to_vec()).after(cursor.clone()).without_values();
+        feed.catch_up();
+        let catch_up = CatchUp::default();
+        ChangedKeyReader { client: client.clone(), feed, catch_up, cursor, quorum: 0, is_caught_up: false }
     }
 
     /// Returns the distinct keys of the next round, or `None` once it has caught up.
@@ -56,14 +53,11 @@ impl ChangedKeyReader {
         let mut keys = BTreeSet::new();
         let mut bytes = 0;
         while !self.is_caught_up && bytes < MAX_ROUND_BYTES {
-            let page = Box::pin(next_page(&mut self.feed, false)).await.map_err(explain)?;
-            // Otherwise, one of the replicas that have acknowledged a write has reported it.
-            if page.is_caught_up && page.unresponsive >= u16::from(self.majority) {
-                return Err(CliError::failure(format!(
-                    "{} of the nodes did not respond, so changes could be missing: start them, or omit --since",
-                    page.unresponsive
-                )));
-            }
+            let page = match Box::pin(next_page(&self.client, &mut self.feed, false)).await {
+                Ok(page) => page,
+                Err(error) => return Err(name_down_nodes(&self.client, explain(error)).await),
+            };
+            self.is_caught_up = self.catch_up.is_done(&self.client, &page).await?;
             for key in page.keys {
                 let size = size_of::<Key>() + key.as_bytes().len();
                 if keys.insert(key) {
@@ -71,9 +65,12 @@ impl ChangedKeyReader {
                 }
             }
             self.cursor = page.cursor;
-            self.is_caught_up = page.is_caught_up;
+            self.quorum = page.quorum;
         }
-        Ok(Some(Vec::from_iter(keys)))
+        // In the order of their names, a batch that has grown on small values could meet only large ones.
+        let mut keys = Vec::from_iter(keys);
+        keys.sort_by_key(Key::ring_hash);
+        Ok(Some(keys))
     }
 }
 

@@ -210,6 +210,8 @@ impl Create {
         manifest: &mut Manifest,
         sink: &Mutex<Sink<impl Write>>,
     ) -> Result<u64, CliError> {
+        let options = ReadOptions { quorum: self.quorum, skip_unreadable: self.skip_unreadable, barrier_quorum: None };
+        let options = options.pass_barrier(client, &manifest.prefix).await?;
         // The cursor comes before the listing, so that the next backup has every write that this one misses.
         if self.is_strict()
             && let Some(cursor) = Box::pin(changed_keys::current_cursor(client, &manifest.prefix)).await
@@ -218,7 +220,6 @@ impl Create {
         }
         sink.lock().await.blocks.line(&dump_format::header(manifest.clone()))?;
         let parts = client.list(manifest.prefix.clone()).strict().split(self.jobs.min(MAX_JOBS)).await?;
-        let options = ReadOptions { quorum: self.quorum, skip_unreadable: self.skip_unreadable };
         let write_part = async |part| write_entries(Entries::open(client, part, options).await?, sink).await;
         let mut highest = 0;
         for part in try_join_all(parts.into_iter().map(write_part)).await? {
@@ -237,7 +238,7 @@ impl Create {
         sink: &Mutex<Sink<impl Write>>,
     ) -> Result<u64, CliError> {
         sink.lock().await.blocks.line(&dump_format::changes_header(manifest.clone()))?;
-        let mut changed = ChangedKeyReader::open(client, &manifest.prefix, link.cursor).await?;
+        let mut changed = ChangedKeyReader::new(client, &manifest.prefix, link.cursor);
         let mut highest = 0;
         while let Some(keys) = changed.next().await? {
             let parts = keys.chunks(keys.len() / self.jobs.clamp(1, MAX_JOBS) + 1);

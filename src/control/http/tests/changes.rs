@@ -1,7 +1,7 @@
 //! Tests `GET /changes`.
 
 use sloop_wire::limits::MAX_KEY_BYTES;
-use sloop_wire::message::{ChangedKeys, ListChanges, Outcome, Reply, Request};
+use sloop_wire::message::{CatchUpStatus, ChangedKeys, ListChanges, Outcome, Reply, Request};
 use sloop_wire::types::Key;
 
 use super::*;
@@ -17,7 +17,26 @@ fn feed(handler: impl Fn(ListChanges) -> Outcome + Send + 'static) -> TestServer
 
 fn changed(keys: &[&[u8]], cursor: &str, has_more: bool) -> ChangedKeys {
     let keys = keys.iter().map(|key| Key::new(key).unwrap()).collect();
-    ChangedKeys { keys, cursor: cursor.to_owned(), has_more, unresponsive: 0, quorum: 0 }
+    ChangedKeys { keys, cursor: cursor.to_owned(), has_more, ..ChangedKeys::default() }
+}
+
+#[tokio::test]
+async fn only_the_first_request_starts_to_catch_up() {
+    let server = feed(|listing| {
+        assert!(listing.is_catching_up());
+        let (cursor, has_more, is_done, waiting_for) = match (&*listing.cursor, listing.starts_catch_up()) {
+            ("saved", true) => ("one", true, false, vec![]),
+            ("one", false) => ("two", false, false, vec!["n2".to_owned()]),
+            ("two", false) => ("three", false, true, vec![]),
+            other => panic!("{other:?}"),
+        };
+        let catch_up = Some(CatchUpStatus { is_done, progress: 0, waiting_for });
+        Ok(Reply::Changes(ChangedKeys { catch_up, ..changed(&[], cursor, has_more) }))
+    });
+    let page = server.get("/changes?cursor=saved&catch_up=start").await.json();
+    assert_eq!((&page["caughtUp"], &page["waitingFor"]), (&json!(false), &json!(["n2"])));
+    assert_eq!(server.get("/changes?cursor=two&catch_up=continue").await.json()["caughtUp"], true);
+    assert_eq!(server.get("/changes?cursor=two&catch_up=yes").await.status, 400);
 }
 
 #[tokio::test]

@@ -265,9 +265,10 @@ def page(
     return Request(wire.KEYS, head, b"", _quorum(quorum), wire.SEND_TIME, seconds, partition=partition)
 
 
-def changed_keys(prefix: bytes, cursor: str) -> Request[ChangedKeys]:
-    """Asks for the keys that have changed since `cursor`."""
-    return Request(wire.CHANGES, bytes16(prefix) + bytes16(cursor.encode()), flags=wire.SEND_TIME, is_for_feed=True)
+def changed_keys(prefix: bytes, cursor: str, flags: int) -> Request[ChangedKeys]:
+    """Asks for the keys that have changed since `cursor`. The `flags` start to catch up, or continue that."""
+    head = bytes16(prefix) + bytes16(cursor.encode())
+    return Request(wire.CHANGES, head, flags=wire.SEND_TIME | flags, is_for_feed=True)
 
 
 def get_changed(key: bytes, quorum: int) -> Request[Entry]:

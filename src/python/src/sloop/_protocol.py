@@ -81,7 +81,7 @@ _COUNTER = 2
 _APPLIED, _DEDUPLICATED = 1, 2
 _HAS_REPLICAS, _HAS_REGIONS = 1, 2
 _LOCAL_READS, _LOCAL_WRITES = 1, 2
-_HAS_MORE = 1
+_HAS_MORE, _HAS_CATCH_UP = 1, 2
 
 # Error codes.
 ALREADY_EXPIRED = 6
@@ -233,6 +233,14 @@ class Page(NamedTuple):
     keys: list[bytes]
 
 
+class CatchUpStatus(NamedTuple):
+    """How far a consumer has come since it started to catch up."""
+
+    is_done: bool
+    progress: int
+    waiting_for: list[str]
+
+
 class ChangedKeys(NamedTuple):
     """The names of the keys that have changed between two cursors."""
 
@@ -243,6 +251,7 @@ class ChangedKeys(NamedTuple):
     """The number of members whose logs were not read."""
     quorum: int
     """The R with which to get the ordinary keys, or 0 for the default."""
+    catch_up: CatchUpStatus | None = None
 
 
 @functools.lru_cache(maxsize=256)
@@ -361,7 +370,10 @@ class Reader:
     def changed_keys(self) -> ChangedKeys:
         flags, quorum, unresponsive = self.unpack(_CHANGED_KEYS)
         cursor = self.text16()
-        return ChangedKeys(self.list_of(self.bytes16), cursor, bool(flags & _HAS_MORE), unresponsive, quorum)
+        page = ChangedKeys(self.list_of(self.bytes16), cursor, bool(flags & _HAS_MORE), unresponsive, quorum)
+        if not flags & _HAS_CATCH_UP:
+            return page
+        return page._replace(catch_up=CatchUpStatus(bool(self.u8()), self.unpack(U32)[0], self.list_of(self.text16)))
 
     def error(self) -> ServerError:
         code, first, second = self.unpack(_ERROR)

@@ -181,7 +181,7 @@ class Client:
             cursor: The `cursor` of the last page that you have applied, or "now" to skip the existing keys.
                 Without one, all existing keys come first.
             values: Whether to get each key. Otherwise every entry is None.
-            follow: Whether to wait for further changes. Otherwise the first page that has caught up is the last.
+            follow: Whether to wait for further changes. Otherwise the iterator calls `catch_up`, and ends there.
         """
         return Changes(self._get_core, prefix, cursor, values, follow)
 

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use sloop_wire::handshake::{ConnectionKind, Features, HandshakeReply, Limits, SUPPORTED_VERSIONS, Token, Welcome};
 use sloop_wire::message::{
-    Change, ChangedKeys, ContextError, Delete, Edit, EditError, EditResult, Expiry, Field, FieldChange, Group,
-    ListChanges, ListKeys, NodeInfo, OperationNumber, Page, Patch, PatchTtl, Precondition, RingMap, RingNode, SendTime,
-    SetCondition, TouchCondition, VersionInfo, VersionLimit, VersionList, Watch, WriteResult,
+    CatchUpStatus, Change, ChangedKeys, ContextError, Delete, Edit, EditError, EditResult, Expiry, Field, FieldChange,
+    Group, ListChanges, ListKeys, NodeInfo, OperationNumber, Page, Patch, PatchTtl, Precondition, RingMap, RingNode,
+    SendTime, SetCondition, TouchCondition, VersionInfo, VersionLimit, VersionList, Watch, WriteResult,
 };
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
@@ -32,8 +32,8 @@ use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::background_work::BackgroundWork;
 use crate::peer::{
-    BeforeWrite, Compare, Confirm, Fetch, GcRequest, GcStep, List, Merge, Page as PeerPage, PeerRequest, PeerResponse,
-    Pull, Rejection, TreeLevel, Vote, VoteKind,
+    BeforeWrite, Compare, Confirm, Fetch, Gather, Gathered, GcRequest, GcStep, List, Merge, Page as PeerPage,
+    PeerRequest, PeerResponse, Pull, Rejection, TreeLevel, Vote, VoteKind,
 };
 
 const BALLOT: Ballot = Ballot { epoch: 2, count: 3, proposer: ActorId(0xa) };
@@ -440,6 +440,15 @@ fn responses() -> Vec<Sample> {
                 has_more: true,
                 unresponsive: 1,
                 quorum: 2,
+                catch_up: None,
+            }),
+        ),
+        single(
+            "changes-catch-up",
+            Reply::Changes(ChangedKeys {
+                cursor: "0.AQ".to_owned(),
+                catch_up: Some(CatchUpStatus { is_done: false, progress: 7, waiting_for: vec!["n2".to_owned()] }),
+                ..ChangedKeys::default()
             }),
         ),
         Sample::response("batch", ClientResponse::Batch(vec![Ok(absent), Ok(written), Err(ServerError::DiskFull)])),
@@ -584,6 +593,10 @@ fn peer_requests() -> Vec<Sample> {
         ("quorum-read", PeerRequest::QuorumRead(key("=k"))),
         ("withdraw", PeerRequest::Withdraw { key: key("=k"), operation: OperationNumber { writer: 7, number: 9 } }),
         ("ping", PeerRequest::Ping(Partition(5))),
+        (
+            "gather",
+            PeerRequest::Gather(Gather { partition: Partition(5), barrier: 7, topology: 9, includes_replicas: true }),
+        ),
         ("count-hints", PeerRequest::CountHints { partition: Partition(5), target: NodeId(7) }),
         (
             "changes",
@@ -638,6 +651,10 @@ fn peer_responses() -> Vec<Sample> {
         ("stored", Ok(PeerResponse::Stored)),
         ("per-replica", Ok(PeerResponse::PerReplica(per_replica))),
         ("wanted", Ok(PeerResponse::Wanted(true))),
+        (
+            "gathered",
+            Ok(PeerResponse::Gathered(Box::new(Gathered { fallbacks: vec![NodeId(7)], replicas: vec![], copies: 3 }))),
+        ),
         ("backlog", Ok(PeerResponse::Backlog(9))),
         ("changes", Ok(PeerResponse::Changes { generation: 1, page: Some(Box::new(log_page())) })),
         ("changes-disabled", Ok(PeerResponse::Changes { generation: 1, page: None })),

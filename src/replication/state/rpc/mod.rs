@@ -63,6 +63,8 @@ impl PendingRpc {
             && !matches!(
                 self.purpose,
                 RpcPurpose::Coordinator(_, RequestRpc::Forward { .. } | RequestRpc::Probe | RequestRpc::Changes)
+                    | RpcPurpose::Coordinator(_, RequestRpc::Gather(_))
+                    | RpcPurpose::Gather(_)
                     | RpcPurpose::Propose(..)
                     | RpcPurpose::QuorumRead(_)
                     | RpcPurpose::Ping(_)
@@ -123,6 +125,7 @@ impl RpcPurpose {
             RpcPurpose::Hint(_) => Traffic::Hint,
             RpcPurpose::Session(_, traffic) => *traffic,
             RpcPurpose::Recover(_) | RpcPurpose::CountHints(_) | RpcPurpose::HintPoll(_) => Traffic::Check,
+            RpcPurpose::Gather(_) => Traffic::Check,
             RpcPurpose::Copy(_) => Traffic::Repair,
             RpcPurpose::Push(..) | RpcPurpose::ReadRepair => Traffic::Repair,
             RpcPurpose::Compare(_) | RpcPurpose::TransferCheck(_) | RpcPurpose::Gc(_) => Traffic::Check,
@@ -262,6 +265,8 @@ impl ShardState {
             return None;
         }
         match response {
+            // The cores of this node have no health.
+            _ if request.to == self.view.me => {}
             // A core that answers probes may still be late with everything that needs its disk.
             Ok(_) if matches!(request.purpose, RpcPurpose::LagProbe(_) | RpcPurpose::HintPoll(_)) => {}
             Ok(PeerResponse::Rejected(Rejection::Timeout)) => self.peers.on_timeout(request.peer, self.now.instant),

@@ -85,6 +85,10 @@ pub(crate) enum FeedEvent<'a> {
     Read { key: &'a Key, started_at: Instant, found: Option<&'a ReadResult> },
     /// It has read all keys of a complete page.
     Complete { requested_at: Instant },
+    /// It has read all keys of the page that answers its request to catch up.
+    Proven { asked_at: Instant },
+    /// It has passed a barrier, and then read a key as a dump would.
+    Dumped { key: &'a Key, asked_at: Instant, found: &'a ReadResult },
     /// It has received an empty complete page from a quiescent cluster.
     CaughtUp { requested_at: Instant },
     /// It has then read a key again.

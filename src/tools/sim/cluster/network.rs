@@ -104,7 +104,7 @@ impl Env {
     pub(crate) fn connect(&mut self, one: NodeIndex, other: NodeIndex) {
         for (from, to) in [(one, other), (other, one)] {
             let (Some(pid), id) = (self.endpoints[from].pid, self.endpoints[to].id) else { continue };
-            if !self.is_serving(to) || self.network.cut.contains(&(from, to)) {
+            if from == to || !self.is_serving(to) || self.network.cut.contains(&(from, to)) {
                 continue;
             }
             for core in (0..self.endpoints[from].cores.count).map(CoreId) {

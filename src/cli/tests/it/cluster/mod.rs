@@ -9,6 +9,7 @@ mod backup;
 mod bench;
 mod bootstrap;
 mod bulk;
+mod catch_up;
 mod change_feed;
 mod connections;
 mod cores;

@@ -13,6 +13,7 @@ mod unique_dot;
 mod quorum_overlap;
 mod listing;
 mod changes;
+mod catch_up;
 mod staleness;
 mod first_reads;
 mod repairs;
@@ -92,6 +93,7 @@ pub(super) fn all() -> Invariants {
         ("quorum_overlap", Ordinary, Box::new(quorum_overlap::observe)),
         ("listing", All, Box::new(listing::observe)),
         ("change_feed", All, Box::new(changes::Changes::default())),
+        ("catch_up", All, Box::new(catch_up::CatchUp::default())),
         ("staleness", Ordinary, Box::new(staleness::observe)),
         ("sloppy_staleness", Ordinary, Box::new(staleness::SloppyWrites::default())),
         ("session", Ordinary, Box::new(staleness::session)),

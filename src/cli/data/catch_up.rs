@@ -1,0 +1,145 @@
+//! Waits until a backup, dump or copy is certain to have every write that was acknowledged before it started.
+
+use std::time::Duration;
+
+use sloop_client::{ChangePage, Changes, Client, Error, ServerError};
+use sloop_wire::message::ListChanges;
+use tokio::time::{Instant, sleep};
+
+use super::retry::{MAX_OUTAGE, RETRY_DELAY, Retries};
+use crate::command::{CliError, print_stderr};
+
+/// How long a command waits before it says so, and before it says so again.
+const NOTE_DELAY: Duration = Duration::from_secs(1);
+const NOTE_INTERVAL: Duration = Duration::from_secs(10);
+
+const UNPROVEN_NOTE: &str = "sloop: note: until the upgrade to 0.5 is finalized, writes that some replicas lack may be \
+                             missing from the result";
+
+/// The wait of a feed that is [catching up](Changes::catch_up).
+#[derive(Default)]
+pub(super) struct CatchUp {
+    /// Since when the cluster has made no progress.
+    stalled_since: Option<Instant>,
+    progress: u32,
+    note_at: Option<Instant>,
+}
+
+impl CatchUp {
+    /// Returns whether the feed has caught up with this page.
+    ///
+    /// # Errors
+    /// If it has waited for some nodes for [`MAX_OUTAGE`] without any progress.
+    pub(super) async fn is_done(&mut self, client: &Client, page: &ChangePage) -> Result<bool, CliError> {
+        if page.is_proven {
+            return Ok(true);
+        }
+        let mut nodes = sorted_list(page.waiting_for.clone());
+        if page.is_caught_up {
+            // Without a proof, at least one of the replicas that have acknowledged a write must have reported it.
+            if page.unresponsive == 0 || usize::from(page.unresponsive) <= client.replication_factor().await? / 2 {
+                print_stderr(UNPROVEN_NOTE);
+                return Ok(true);
+            }
+            nodes = down_nodes(client).await.unwrap_or_else(|| format!("{} unresponsive nodes", page.unresponsive));
+        }
+        if !nodes.is_empty() {
+            self.wait_for(&nodes, page.progress, Instant::now())?;
+        }
+        Ok(false)
+    }
+
+    fn wait_for(&mut self, nodes: &str, progress: u32, now: Instant) -> Result<(), CliError> {
+        if progress > self.progress {
+            self.progress = progress;
+            self.stalled_since = None;
+        }
+        if now - *self.stalled_since.get_or_insert(now) >= MAX_OUTAGE {
+            return Err(CliError::failure(format!(
+                "acknowledged writes could be missing without {nodes}, which did not catch up or respond for {} s: \
+                 bring them back, and run the command again",
+                MAX_OUTAGE.as_secs()
+            )));
+        }
+        if now >= *self.note_at.get_or_insert(now + NOTE_DELAY) {
+            print_stderr(&format!(
+                "sloop: note: waiting for {nodes}, without which acknowledged writes could be missing"
+            ));
+            self.note_at = Some(now + NOTE_INTERVAL);
+        }
+        Ok(())
+    }
+}
+
+/// Waits until reads reflect every earlier write to the keys with this prefix. Returns the quorum that they need for
+/// that, or `None` if the cluster is too old to tell.
+pub(super) async fn pass_barrier(client: &Client, prefix: &[u8]) -> Result<Option<u8>, CliError> {
+    let mut feed = client.changes(prefix.to_vec()).after(ListChanges::BARRIER);
+    feed.catch_up();
+    let mut catch_up = CatchUp::default();
+    loop {
+        match Box::pin(next_page(client, &mut feed, false)).await {
+            Ok(page) if catch_up.is_done(client, &page).await? => return Ok(Some(page.quorum)),
+            Ok(_) => {}
+            Err(Error::Server(ServerError::NotFinalized { .. } | ServerError::InvalidCursor { .. })) => {
+                print_stderr(UNPROVEN_NOTE);
+                return Ok(None);
+            }
+            Err(error) => return Err(name_down_nodes(client, error.into()).await),
+        }
+    }
+}
+
+/// Returns the next page. With `follow`, it waits for an outage of any length to end.
+pub(super) async fn next_page(client: &Client, feed: &mut Changes, follow: bool) -> Result<ChangePage, Error> {
+    let mut retries = Retries::default();
+    let mut is_reported = false;
+    loop {
+        let error = match feed.next_page().await {
+            Err(error) if error.is_transient() => error,
+            result => return result,
+        };
+        if !std::mem::replace(&mut is_reported, true) {
+            let nodes = down_nodes(client).await.map(|nodes| format!(", and waiting for {nodes}")).unwrap_or_default();
+            print_stderr(&format!("sloop: note: {error}; retrying{nodes}"));
+        }
+        if follow {
+            sleep(RETRY_DELAY).await;
+        } else {
+            retries.wait(error).await?;
+        }
+    }
+}
+
+/// Adds the names of the nodes that are down, if there are any, to an error.
+pub(super) async fn name_down_nodes(client: &Client, error: CliError) -> CliError {
+    match down_nodes(client).await {
+        Some(nodes) => error.with_hint(&format!("These nodes are down: {nodes}")),
+        None => error,
+    }
+}
+
+async fn down_nodes(client: &Client) -> Option<String> {
+    let names = client.down_nodes().await.ok()?;
+    (!names.is_empty()).then(|| sorted_list(names))
+}
+
+fn sorted_list(mut names: Vec<String>) -> String {
+    names.sort_unstable();
+    names.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wait_ends_only_without_progress_and_names_the_nodes() {
+        let (mut catch_up, start) = (CatchUp::default(), Instant::now());
+        for (outages, progress) in [(0, 5), (1, 6), (2, 7)] {
+            assert!(catch_up.wait_for("n4, n5", progress, start + outages * MAX_OUTAGE).is_ok());
+        }
+        let error = catch_up.wait_for("n4, n5", 6, start + 3 * MAX_OUTAGE).unwrap_err();
+        assert!(error.message.contains("without n4, n5,"), "{}", error.message);
+    }
+}

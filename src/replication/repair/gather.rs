@@ -1,0 +1,246 @@
+//! Gathers the writes that other nodes hold of this shard's partitions, while a consumer catches up
+//! (`coordinator/catch_up.rs`).
+//!
+//! A request names a *barrier*. The shard numbers the barriers as it first hears of them, and a source is *gathered*
+//! for a barrier once a root comparison or a session that started after that has succeeded. This relies on data rather
+//! than on hints: a node deletes its copy of a write only when all replicas have it, wherever its hints have gone.
+//!
+//! The work stops when the requests do, and is forgotten when the topology changes.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use sloop_hedging::peers::PeerCore;
+use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::{CHANGE_POLL_INTERVAL, PEER_REQUEST_TIMEOUT};
+use sloop_wire::types::{Instant, NodeId};
+
+use super::PeerReplica;
+use super::comparison::{compare_request, local_digests, peer_digests};
+use crate::merkle::MerkleTrees;
+use crate::peer::{Gather, Gathered, PeerResponse, PeerResult, Rejection, TreeLevel};
+use crate::ring::{ChangeStep, View};
+use crate::state::ShardState;
+use crate::state::continuations::{ReplyTo, Requester, RpcPurpose};
+use crate::state::pending_responses::PendingResponse;
+use crate::state::verdict::Verdict;
+
+/// Number of barriers that a shard remembers. One that it has forgotten starts again.
+const MAX_BARRIERS: usize = 256;
+
+/// How long a response waits for the work. The next request retries the sources that have failed.
+const WAIT: Duration = CHANGE_POLL_INTERVAL.saturating_mul(2);
+
+/// The gathering of one shard.
+#[derive(Debug, Default)]
+pub(crate) struct Gathering {
+    /// The ids of the latest barriers, each with its number.
+    barriers: VecDeque<(u64, u64)>,
+    /// Numbers the barriers and the comparisons.
+    clock: u64,
+    sources: BTreeMap<PeerReplica, Source>,
+    /// The sources that need a session. Fallbacks come first.
+    queue: BTreeSet<(bool, PeerReplica)>,
+    /// The root comparisons in flight, with the local roots.
+    comparisons: BTreeMap<u64, (Arc<[Partition]>, Vec<u64>)>,
+    /// The newest barrier for which the fallbacks are wanted, and the newest for the replicas.
+    wanted: [u64; 2],
+    /// When the work ends, unless there is another request.
+    active_until: Instant,
+    waiters: Vec<Waiter>,
+}
+
+/// Another node's copy of a partition.
+#[derive(Clone, Copy, Debug, Default)]
+struct Source {
+    is_replica: bool,
+    /// It is gathered for the barriers up to this number.
+    gathered: u64,
+    /// Whether it is being compared, is queued or is in a session.
+    is_busy: bool,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    requester: Requester,
+    barrier: u64,
+    includes_replicas: bool,
+    until: Instant,
+}
+
+impl Gathering {
+    /// Starts or continues the work for a barrier. The response follows when it is done, or after a short time.
+    pub(crate) fn on_request(
+        &mut self,
+        state: &mut ShardState,
+        reply_to: ReplyTo,
+        request: Gather,
+        trees: &MerkleTrees,
+    ) {
+        if request.topology != state.view.topology_digest(state.view.me) || !can_gather(state) {
+            return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
+        }
+        if self.sources.is_empty() {
+            self.sources = find_sources(state);
+        }
+        let Gather { barrier, includes_replicas, .. } = request;
+        let barrier = self.number_of(barrier);
+        for wanted in &mut self.wanted[..=usize::from(includes_replicas)] {
+            *wanted = barrier.max(*wanted);
+        }
+        let now = state.now.instant;
+        self.active_until = now + PEER_REQUEST_TIMEOUT;
+        self.compare(state, trees);
+        state.pending_responses.insert(reply_to, PendingResponse::Gather);
+        self.waiters.push(Waiter { requester: reply_to.requester, barrier, includes_replicas, until: now + WAIT });
+        self.poll(state);
+    }
+
+    fn number_of(&mut self, barrier: u64) -> u64 {
+        if let Some((_, number)) = self.barriers.iter().find(|(id, _)| *id == barrier) {
+            return *number;
+        }
+        self.clock += 1;
+        self.barriers.truncate(MAX_BARRIERS - 1);
+        self.barriers.push_front((barrier, self.clock));
+        self.clock
+    }
+
+    /// Responds to the requests that are done or have waited for long enough.
+    pub(crate) fn poll(&mut self, state: &mut ShardState) {
+        let now = state.now.instant;
+        if now >= self.active_until {
+            self.wanted = [0; 2];
+            while let Some((_, source)) = self.queue.pop_first() {
+                self.finish(source, None);
+            }
+        }
+        for waiter in std::mem::take(&mut self.waiters) {
+            let is_awaited = |source: &Source| {
+                source.is_busy && source.gathered < waiter.barrier && (waiter.includes_replicas || !source.is_replica)
+            };
+            if now < waiter.until && self.sources.values().any(is_awaited) {
+                self.waiters.push(waiter);
+            } else {
+                let report = self.report(&state.view, waiter.barrier);
+                state.respond_if_pending(waiter.requester, PeerResponse::Gathered(Box::new(report)));
+            }
+        }
+    }
+
+    /// Compares the roots of the wanted sources, in one request for each peer core.
+    fn compare(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
+        let mut due: BTreeMap<PeerCore, Vec<Partition>> = BTreeMap::new();
+        for (&(partition, node), source) in &mut self.sources {
+            if !source.is_busy
+                && source.gathered < self.wanted[usize::from(source.is_replica)]
+                && state.verdict(partition, node) < Verdict::Silent
+                && let Some(peer) = state.peer_core((partition, node))
+            {
+                source.is_busy = true;
+                due.entry(peer).or_default().push(partition);
+            }
+        }
+        for ((node, _), partitions) in due {
+            let partitions: Arc<[Partition]> = partitions.into();
+            let roots = local_digests(trees, &partitions, TreeLevel::Root);
+            self.clock += 1;
+            let request = compare_request(&partitions, TreeLevel::Root, &roots, None);
+            state.send(node, partitions[0], request, RpcPurpose::Gather(self.clock));
+            self.comparisons.insert(self.clock, (partitions, roots));
+        }
+    }
+
+    /// Queues a session for each partition of a comparison in which `node` has data, and not the same as this shard.
+    pub(crate) fn on_compared(&mut self, started: u64, node: NodeId, response: PeerResult) {
+        let Some((partitions, local)) = self.comparisons.remove(&started) else { return };
+        let remote = peer_digests(node, response, &local).unwrap_or_default();
+        for (i, &partition) in partitions.iter().enumerate() {
+            let source = (partition, node);
+            match remote.get(i) {
+                None => self.finish(source, None),
+                Some(&root) if root == 0 || root == local[i] => self.finish(source, Some(started)),
+                Some(_) => _ = self.queue.insert((self.sources[&source].is_replica, source)),
+            }
+        }
+    }
+
+    /// Returns the sources that need a session, most urgent first.
+    pub(super) fn queued(&self) -> impl Iterator<Item = PeerReplica> {
+        self.queue.iter().map(|(_, source)| *source)
+    }
+
+    /// Takes a source from the queue, and returns the number up to which its session serves the barriers.
+    pub(super) fn on_session_started(&mut self, source: PeerReplica) -> u64 {
+        self.queue.remove(&(self.sources[&source].is_replica, source));
+        self.clock
+    }
+
+    pub(super) fn needs_session(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    /// Ends the work on a source, which is now `gathered` for the barriers up to this number, or has failed.
+    pub(super) fn finish(&mut self, source: PeerReplica, gathered: Option<u64>) {
+        if let Some(source) = self.sources.get_mut(&source) {
+            source.is_busy = false;
+            source.gathered = gathered.unwrap_or(source.gathered);
+        }
+    }
+
+    /// Forgets what has been gathered, because the sources have changed or this shard may lose data.
+    pub(super) fn reset(&mut self, state: &mut ShardState) {
+        for waiter in &self.waiters {
+            state.respond_if_pending(waiter.requester, PeerResponse::Rejected(Rejection::NoData));
+        }
+        *self = Gathering { clock: self.clock, ..Gathering::default() };
+    }
+
+    fn report(&self, view: &View, barrier: u64) -> Gathered {
+        let members = view.members.iter().filter(|member| !member.is_removed);
+        let members: BTreeSet<NodeId> = members.map(|member| member.node).collect();
+        let mut gathered = [members.clone(), members];
+        let mut copies = 0;
+        for ((_, node), source) in &self.sources {
+            if source.gathered < barrier {
+                gathered[usize::from(source.is_replica)].remove(node);
+            } else {
+                copies += 1;
+            }
+        }
+        let [fallbacks, replicas] = gathered.map(Vec::from_iter);
+        Gathered { fallbacks, replicas, copies }
+    }
+}
+
+fn can_gather(state: &ShardState) -> bool {
+    state.view.epoch > 0 && !state.partitions().any(|partition| state.is_missing(partition))
+}
+
+/// Returns the other copies of the partitions that this shard replicates.
+fn find_sources(state: &ShardState) -> BTreeMap<PeerReplica, Source> {
+    let view = &*state.view;
+    let mut sources = BTreeMap::new();
+    for partition in state.partitions().filter(|partition| view.is_write_replica(view.me, *partition)) {
+        for node in view.gc_participants(partition).filter(|member| !member.is_removed).map(|member| member.node) {
+            if node != view.me && !is_left_to_transfer(state, (partition, node)) {
+                let is_replica = view.is_lasting_replica(node, partition);
+                sources.insert((partition, node), Source { is_replica, ..Source::default() });
+            }
+        }
+    }
+    sources
+}
+
+/// Returns whether this shard gains the partition, and gets the source's writes by the transfer before it serves reads.
+/// That holds if the transfer has yet to start. It also holds if the source is leaving, because a write that arrives
+/// there later needs a quorum of the new layout without it.
+fn is_left_to_transfer(state: &ShardState, (partition, node): PeerReplica) -> bool {
+    state.view.change.as_ref().is_some_and(|change| {
+        !state.is_readable_replica(partition)
+            && change.pending.is_replica(state.view.me, partition)
+            && change.current.is_replica(node, partition)
+            && (change.step == ChangeStep::Write || !change.pending.is_replica(node, partition))
+    })
+}

@@ -1,0 +1,182 @@
+//! Catching up. A consumer that has been told that it has caught up, and a dump that has passed a barrier, reflect
+//! every write that was acknowledged with the default W or more before they asked. That includes sloppy writes.
+//!
+//! The guarantees have two exceptions, both for a write that has not reached half of its replicas: one of its copies is
+//! destroyed, or a new replica copies it without logging it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sloop_replication::causality::Context;
+use sloop_replication::io::Mutation;
+use sloop_wire::message::{Outcome, ReadResult, Reply};
+use sloop_wire::types::{Dot, Key};
+
+use super::{
+    Call, CheckResult, Coverage, CoveragePoint, Instant, Invariant, Model, NodeModel, Observation, fail_on_key,
+};
+use crate::checker::observation::FeedEvent;
+
+#[derive(Default)]
+pub(super) struct CatchUp {
+    acked: BTreeMap<Key, BTreeMap<Dot, AckedWrite>>,
+    created_at: BTreeMap<Dot, Instant>,
+    /// The values that neither expire nor have been replaced, whose keys a listing must therefore have.
+    lasting: BTreeMap<Key, BTreeSet<Dot>>,
+    /// The versions that fewer than half of the replicas had when a new replica copied their key.
+    moved_early: BTreeSet<Dot>,
+    /// The consumer's last get of each key and when it started. The result is `None` if the key was unreadable.
+    copy: BTreeMap<Key, (Instant, Option<ReadResult>)>,
+    /// When the consumer last started without a cursor.
+    started_at: Instant,
+    checked_sloppy_writes: usize,
+}
+
+#[derive(Clone, Copy)]
+struct AckedWrite {
+    started_at: Instant,
+    acked_at: Instant,
+    required: u8,
+    is_full: bool,
+}
+
+impl Invariant for CatchUp {
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+        if model.config.change_retention.is_none() {
+            return Ok(());
+        }
+        match observation {
+            Observation::Appended { append, .. } if !append.key.is_linearizable() => {
+                let Mutation::Merge { incoming, merged, .. } = &append.mutation else { return Ok(()) };
+                let lasting = self.lasting.entry(append.key.clone()).or_default();
+                for version in incoming.as_slice() {
+                    if !self.created_at.contains_key(&version.dot) {
+                        self.created_at.insert(version.dot, now);
+                        if version.value.is_some() && version.expires_at().is_none() && version.field().is_none() {
+                            lasting.insert(version.dot);
+                        }
+                    }
+                }
+                let is_kept = |dot: Dot| merged.as_slice().iter().any(|version| version.dot == dot);
+                lasting.retain(|dot| !merged.history().covers(*dot) || is_kept(*dot));
+            }
+            Observation::Received { call, outcome: Some(outcome) } => self.on_received(model, now, call, outcome),
+            Observation::Feed(event) => return self.on_event(model, now, event),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn record_coverage(&self, _: &Model, coverage: &mut Coverage) {
+        coverage.add_hits(CoveragePoint::CheckedSloppyCatchUp, self.checked_sloppy_writes);
+    }
+}
+
+impl CatchUp {
+    fn on_received(&mut self, model: &Model, now: Instant, call: &Call, outcome: &Outcome) {
+        if let Ok(Reply::Write(written)) = outcome
+            && !call.is_linearizable()
+            && !call.is_local()
+        {
+            let (required, is_full) = (written.quorum.required, model.is_replica_acknowledged(call, written));
+            let write = AckedWrite { started_at: call.started_at, acked_at: now, required, is_full };
+            self.acked.entry(call.key().clone()).or_default().entry(written.dot).or_insert(write);
+        }
+    }
+
+    fn on_event(&mut self, model: &Model, now: Instant, event: &FeedEvent<'_>) -> CheckResult {
+        match *event {
+            FeedEvent::Page { from: "", .. } => {
+                self.copy.clear();
+                self.started_at = now;
+            }
+            FeedEvent::Read { key, started_at, found } => {
+                self.copy.insert(key.clone(), (started_at, found.cloned()));
+            }
+            FeedEvent::Ingested { node, key } => {
+                let Some((view, key_model)) = model.nodes[node].view.as_ref().zip(model.keys.get(key)) else {
+                    return Ok(());
+                };
+                let replicas = view.layout.replicas(model.ring.partition(key)).filter_map(|id| model.index_of(id));
+                let replicas = Vec::from_iter(replicas.filter(|index| *index != node));
+                for &dot in &key_model.dots {
+                    let copies = replicas.iter().filter(|index| model.nodes[**index].has_seen(key, dot)).count();
+                    if copies < view.layout.replica_count().div_ceil(2) {
+                        self.moved_early.insert(dot);
+                    }
+                }
+            }
+            FeedEvent::Proven { asked_at } => {
+                for key in model.keys.keys() {
+                    self.check_copy(model, key, asked_at)?;
+                }
+            }
+            FeedEvent::Dumped { key, asked_at, found } => {
+                for dot in self.required_writes(model, key, asked_at) {
+                    if !covers(model, key, found, dot) {
+                        return fail_on_key(key, format!("a get after a barrier misses {dot}"));
+                    }
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn check_copy(&mut self, model: &Model, key: &Key, asked_at: Instant) -> CheckResult {
+        let required = self.required_writes(model, key, asked_at);
+        let copied = self.copy.get(key);
+        if copied.is_some_and(|(_, found)| found.is_none()) {
+            return Ok(());
+        }
+        let found = copied.and_then(|(_, found)| found.as_ref());
+        for chosen in model.keys[key].register.chosen().filter(|chosen| chosen.proposed_at > self.started_at) {
+            let (chosen_at, revision) = (chosen.chosen_at.expect("it was chosen"), chosen.register().revision);
+            let is_reflected = copied.is_some_and(|(read_at, _)| *read_at >= chosen_at)
+                || found
+                    .is_some_and(|it| it.revision() >= revision || (it.siblings.is_empty() && !chosen.is_permanent()));
+            if chosen_at < asked_at && !is_reflected {
+                return fail_on_key(key, format!("a consumer that has caught up misses revision {revision}"));
+            }
+        }
+        for dot in required.into_iter().filter(|dot| !self.moved_early.contains(dot)) {
+            let is_reflected = match found {
+                Some(found) => covers(model, key, found, dot),
+                // The listing has omitted the key, which is right if it had no value.
+                None => {
+                    self.created_at.get(&dot) <= Some(&self.started_at)
+                        && !self.lasting.get(key).is_some_and(|lasting| lasting.contains(&dot))
+                }
+            };
+            if !is_reflected {
+                return fail_on_key(key, format!("a consumer that has caught up misses {dot}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the writes to an ordinary key that a reader must reflect if it has asked at this time.
+    fn required_writes(&mut self, model: &Model, key: &Key, asked_at: Instant) -> Vec<Dot> {
+        let default_w = model.replication_factors.iter().map(|n| model.config.replication_with(*n).w).max();
+        let mut required = Vec::new();
+        for (&dot, write) in self.acked.get(key).into_iter().flatten() {
+            let has_lost_copy = |node: &NodeModel| {
+                (node.is_removed || node.lost_data_at >= write.started_at) && node.has_seen(key, dot)
+            };
+            let lost_copies = model.nodes.iter().filter(|node| has_lost_copy(node)).count();
+            let is_durable = lost_copies == 0 || (write.is_full && lost_copies < write.required.into());
+            if write.acked_at < asked_at
+                && Some(write.required) >= default_w
+                && is_durable
+                && !model.keys[key].purged.contains(&dot)
+            {
+                self.checked_sloppy_writes += usize::from(!write.is_full);
+                required.push(dot);
+            }
+        }
+        required
+    }
+}
+
+fn covers(model: &Model, key: &Key, found: &ReadResult, dot: Dot) -> bool {
+    Context::decode(&found.context, model.config.context_key, key).expect("a node has issued it").history().covers(dot)
+}

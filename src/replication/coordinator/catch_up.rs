@@ -97,10 +97,12 @@ pub(super) fn advance(
         reports: BTreeMap::new(),
     });
     let witnesses = poll.witnesses(cx.state, cursor, false);
-    if !cursor.has_losses() && poll.gaps(cx.state, &witnesses).next().is_none() {
+    // Without logs, only a poll shows that the others are there, and that this node's layout is current.
+    let has_heard = !cursor.members.is_empty() || cx.state.view.members.len() == 1;
+    if has_heard && !cursor.has_losses() && poll.gaps(cx.state, &witnesses).next().is_none() {
         return Step::Reply(CatchUpStatus { is_done: true, ..CatchUpStatus::default() });
     }
-    poll.start(cx, barrier.id, barrier.polls > 0 || cursor.has_losses() || !has_all_logs);
+    poll.start(cx, barrier.id, barrier.polls > 0 || cursor.has_losses() || (has_heard && !has_all_logs));
     cursor.barrier = Some(Barrier { polls: barrier.polls.saturating_add(1), ..barrier });
     Step::Poll(poll)
 }
@@ -142,6 +144,10 @@ impl Poll {
     /// Records the result in the cursor. Returns the status, and whether the next request need not wait.
     pub(super) fn finish(mut self, state: &ShardState, cursor: &mut ChangeCursor) -> (CatchUpStatus, bool) {
         self.reports.retain(|(node, _), _| self.topologies.get(node) == Some(&state.view.topology_digest(*node)));
+        if cursor.members.is_empty() {
+            let has_reported = |node: &NodeId| self.reports.keys().any(|(other, _)| other == node);
+            self.responsive.retain(|node| has_reported(node) || !self.topologies.contains_key(node));
+        }
         let barrier = cursor.barrier.expect("a poll has a barrier");
         let awaits_total = cursor.has_losses() && self.has_all_logs;
         let is_total = awaits_total && self.partitions.iter().all(|p| self.coverage(state).is_total(*p));

@@ -13,7 +13,7 @@ use crate::call::{RECONNECT_DELAY, on_reply, send_to_node};
 use crate::checker::{FeedEvent, Observation};
 use crate::cluster::Env;
 use crate::coverage::CoveragePoint;
-use crate::event::{CallId, ClientEvent, Event};
+use crate::event::{CallId, ClientEvent, Event, NodeIndex};
 use crate::rng::SimRng;
 
 /// The longest time for which the consumer stops, which exceeds a short `change_retention`.
@@ -27,6 +27,8 @@ pub(super) struct Consumer {
     pub client: usize,
     rng: SimRng,
     calls: u64,
+    /// The node that got the last request.
+    node: NodeIndex,
     /// When the request in flight was sent.
     sent_at: Option<Instant>,
     /// Whether a [`ClientEvent::Next`] is scheduled.
@@ -41,7 +43,7 @@ pub(super) struct Consumer {
     dump: Option<Dump>,
 }
 
-/// A dump, for which the consumer interrupts its feed.
+/// A dump of some keys, for which the consumer interrupts its feed.
 struct Dump {
     started_at: Instant,
     cursor: String,
@@ -66,6 +68,7 @@ impl Consumer {
             client,
             rng,
             calls: 0,
+            node: 0,
             sent_at: None,
             is_scheduled: false,
             cursor,
@@ -129,9 +132,9 @@ impl Consumer {
         };
         self.calls += 1;
         self.sent_at = Some(env.now);
-        let node = serving[self.rng.index(serving.len())];
+        self.node = serving[self.rng.index(serving.len())];
         let delay = self.rng.duration(env.config.network_latency, 2 * env.config.network_latency);
-        send_to_node(env, CallId { client: self.client, number: self.calls }, node, &request, delay);
+        send_to_node(env, CallId { client: self.client, number: self.calls }, self.node, &request, delay);
     }
 
     fn next_key(&self) -> Option<&Key> {
@@ -198,10 +201,13 @@ impl Consumer {
         let mut delay = Duration::from_micros(50);
         match (outcome, &mut dump.keys) {
             (Ok(Ok(Reply::Changes(page))), _) if is_done(&page) => {
-                let keys = env.checker.model.keys.keys().filter(|key| !key.is_linearizable());
-                dump.keys = Some((keys.cloned().collect(), page.quorum));
+                observe(env, FeedEvent::Passed { node: self.node, asked_at: dump.started_at });
+                let mut keys = Vec::from_iter(env.checker.model.keys.keys().cloned());
+                keys.retain(|key| !key.is_linearizable() && self.rng.per_mille(100));
+                dump.keys = Some((keys, page.quorum));
             }
-            (Ok(Ok(Reply::Changes(page))), _) => {
+            // The feed has to run during faults too, so a dump does not wait for long.
+            (Ok(Ok(Reply::Changes(page))), _) if self.rng.per_mille(800) => {
                 dump.cursor = page.cursor;
                 delay = CHANGE_POLL_INTERVAL;
             }
@@ -248,7 +254,7 @@ impl Consumer {
             }
             12..16 => return self.rng.duration(Duration::ZERO, MAX_PAUSE),
             16..200 if self.page.is_none() && self.asked.is_none() => self.asked = Some((now, false)),
-            200..230 if self.page.is_none() => {
+            200..350 => {
                 self.dump = Some(Dump { started_at: now, cursor: ListChanges::BARRIER.to_owned(), keys: None });
             }
             _ => {}

@@ -87,6 +87,8 @@ pub(crate) enum FeedEvent<'a> {
     Complete { requested_at: Instant },
     /// It has read all keys of the page that answers its request to catch up.
     Proven { asked_at: Instant },
+    /// This node has told it that it has passed a barrier.
+    Passed { node: NodeIndex, asked_at: Instant },
     /// It has passed a barrier, and then read a key as a dump would.
     Dumped { key: &'a Key, asked_at: Instant, found: &'a ReadResult },
     /// It has received an empty complete page from a quiescent cluster.

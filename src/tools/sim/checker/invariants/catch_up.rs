@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_replication::causality::Context;
 use sloop_replication::io::Mutation;
+use sloop_replication::ring::Layout;
 use sloop_wire::message::{Outcome, ReadResult, Reply};
 use sloop_wire::types::{Dot, Key};
 
@@ -15,6 +16,7 @@ use super::{
     Call, CheckResult, Coverage, CoveragePoint, Instant, Invariant, Model, NodeModel, Observation, fail_on_key,
 };
 use crate::checker::observation::FeedEvent;
+use crate::event::NodeIndex;
 
 #[derive(Default)]
 pub(super) struct CatchUp {
@@ -96,18 +98,23 @@ impl CatchUp {
                 let Some((view, key_model)) = model.nodes[node].view.as_ref().zip(model.keys.get(key)) else {
                     return Ok(());
                 };
-                let replicas = view.layout.replicas(model.ring.partition(key)).filter_map(|id| model.index_of(id));
-                let replicas = Vec::from_iter(replicas.filter(|index| *index != node));
-                for &dot in &key_model.dots {
-                    let copies = replicas.iter().filter(|index| model.nodes[**index].has_seen(key, dot)).count();
-                    if copies < view.layout.replica_count().div_ceil(2) {
-                        self.moved_early.insert(dot);
-                    }
-                }
+                let is_early = |dot: &&Dot| !has_half(model, &view.layout, key, **dot, Some(node));
+                self.moved_early.extend(key_model.dots.iter().filter(is_early));
             }
             FeedEvent::Proven { asked_at } => {
                 for key in model.keys.keys() {
                     self.check_copy(model, key, asked_at)?;
+                }
+            }
+            // During a layout change, only the gets tell which replicas matter.
+            FeedEvent::Passed { node, asked_at } if model.changed_at < asked_at && !model.is_changing() => {
+                let Some(view) = &model.nodes[node].view else { return Ok(()) };
+                for key in model.keys.keys() {
+                    for dot in self.required_writes(model, key, asked_at) {
+                        if !has_half(model, &view.layout, key, dot, None) {
+                            return fail_on_key(key, format!("after a barrier, most replicas lack {dot}"));
+                        }
+                    }
                 }
             }
             FeedEvent::Dumped { key, asked_at, found } => {
@@ -175,6 +182,13 @@ impl CatchUp {
         }
         required
     }
+}
+
+/// Returns whether half of a key's replicas have stored a version, not counting `except`.
+fn has_half(model: &Model, layout: &Layout, key: &Key, dot: Dot, except: Option<NodeIndex>) -> bool {
+    let replicas = layout.replicas(model.ring.partition(key)).filter_map(|id| model.index_of(id));
+    let copies = replicas.filter(|index| Some(*index) != except && model.nodes[*index].has_seen(key, dot));
+    copies.count() >= layout.replica_count().div_ceil(2)
 }
 
 fn covers(model: &Model, key: &Key, found: &ReadResult, dot: Dot) -> bool {

@@ -174,7 +174,7 @@ impl Changes {
                 return fail(format!("a cursor has expired, although only {:?} have lost logs", self.losses.logs));
             }
             FeedEvent::Audited { found: None, .. } | FeedEvent::Expired => {}
-            FeedEvent::Proven { .. } | FeedEvent::Dumped { .. } => {}
+            FeedEvent::Proven { .. } | FeedEvent::Passed { .. } | FeedEvent::Dumped { .. } => {}
             FeedEvent::LogLost { node, has_fault: false } => return fail(format!("n{node} has lost its change log")),
             FeedEvent::LogLost { node, has_fault: true } => {
                 self.on_loss(now, model.nodes[node].id);

@@ -1,27 +1,48 @@
 //! Finds the keys that an incremental backup has to save.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use sloop_client::{Changes, Client, Error, Key, ServerError};
+use tokio::time::{Instant, sleep};
 
 use super::chain;
 use crate::command::{CliError, print_stderr};
 use crate::data::catch_up::{CatchUp, name_down_nodes, next_page};
 use crate::data::changes::feed_error;
+use crate::data::retry::RETRY_DELAY;
 
 /// Approximate memory for the keys of one round. A key is read once per round, however often it has changed.
 const MAX_ROUND_BYTES: usize = 64 * 1024 * 1024;
 
+/// How long a new cursor waits for nodes that are slow, but not known to be down.
+const SLOW_NODE_WAIT: Duration = Duration::from_secs(10);
+
 /// Returns the cursor for a full backup that is about to start, or `None` if the cluster has no change feed.
 pub(super) async fn current_cursor(client: &Client, prefix: &[u8]) -> Option<String> {
-    let mut feed = client.changes(prefix.to_vec()).from_now().without_values();
-    match Box::pin(next_page(client, &mut feed, false)).await {
-        Ok(page) => Some(page.cursor),
+    match Box::pin(cursor_of_all_nodes(client, prefix)).await {
+        Ok(cursor) => Some(cursor),
         Err(Error::Server(ServerError::ChangesDisabled { .. } | ServerError::NotFinalized { .. })) => None,
         Err(error) => {
             print_stderr(&format!("sloop: note: no incremental backup can follow this one: {error}"));
             None
         }
+    }
+}
+
+/// Returns a cursor for now. A node that it skips counts as down in the next backup, so slow ones get a second chance.
+async fn cursor_of_all_nodes(client: &Client, prefix: &[u8]) -> Result<String, Error> {
+    let deadline = Instant::now() + SLOW_NODE_WAIT;
+    loop {
+        let page = next_page(client, &mut client.changes(prefix.to_vec()).from_now().without_values(), false).await?;
+        let skipped = usize::from(page.unresponsive);
+        if skipped == 0
+            || Instant::now() >= deadline
+            || client.down_nodes().await.is_ok_and(|down| down.len() >= skipped)
+        {
+            return Ok(page.cursor);
+        }
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -57,7 +78,8 @@ impl ChangedKeyReader {
                 Ok(page) => page,
                 Err(error) => return Err(name_down_nodes(&self.client, explain(error)).await),
             };
-            self.is_caught_up = self.catch_up.is_done(&self.client, &page).await?;
+            let is_done = self.catch_up.is_done(&self.client, &page).await;
+            self.is_caught_up = is_done.map_err(|error| error.with_hint(chain::FULL_BACKUP_HINT))?;
             for key in page.keys {
                 let size = size_of::<Key>() + key.as_bytes().len();
                 if keys.insert(key) {

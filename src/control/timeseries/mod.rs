@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
-use sloop_replication::ring::{Liveness, View};
+use sloop_replication::ring::{Liveness, Member, View};
 use sloop_runtime::clock::Clock;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -102,7 +102,8 @@ pub async fn record(
                     // The node is shutting down.
                     return std::future::pending().await;
                 }
-                let summary = snapshots.borrow().view.as_deref().map(ClusterSummary::of);
+                let view = snapshots.borrow().view.clone();
+                let summary = view.map(|view| ClusterSummary::of(&view, previous.as_ref()));
                 if let (Some(summary), Some(before)) = (&summary, &previous) {
                     let texts = summary.events_since(before);
                     series.send_modify(|series| series.add_events(wall(), texts));
@@ -128,17 +129,28 @@ pub struct Event {
 struct ClusterSummary {
     layout: u64,
     is_changing: bool,
-    /// For each node, whether it is down.
-    nodes: BTreeMap<String, bool>,
+    nodes: BTreeMap<String, Presence>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Presence {
+    /// The failure detector has not heard from the node yet, and so counts it as down.
+    Unseen,
+    Up,
+    Down,
 }
 
 impl ClusterSummary {
-    fn of(view: &View) -> ClusterSummary {
-        let is_down = |liveness| liveness == Liveness::Down;
+    fn of(view: &View, before: Option<&ClusterSummary>) -> ClusterSummary {
+        let presence = |member: &Member| match before.and_then(|before| before.nodes.get(&*member.name)) {
+            _ if member.liveness != Liveness::Down => Presence::Up,
+            None | Some(Presence::Unseen) => Presence::Unseen,
+            Some(Presence::Up | Presence::Down) => Presence::Down,
+        };
         ClusterSummary {
             layout: view.layout.id().number,
             is_changing: view.change.is_some(),
-            nodes: view.members.iter().map(|member| (member.name.to_string(), is_down(member.liveness))).collect(),
+            nodes: view.members.iter().map(|member| (member.name.to_string(), presence(member))).collect(),
         }
     }
 
@@ -146,10 +158,10 @@ impl ClusterSummary {
     fn events_since(&self, before: &ClusterSummary) -> Vec<String> {
         let removed = before.nodes.keys().filter(|name| !self.nodes.contains_key(*name));
         let mut changes: Vec<String> = removed.map(|name| format!("{name} left")).collect();
-        changes.extend(self.nodes.iter().filter_map(|(name, is_down)| match (before.nodes.get(name), is_down) {
+        changes.extend(self.nodes.iter().filter_map(|(name, presence)| match (before.nodes.get(name), presence) {
             (None, _) => Some(format!("{name} joined")),
-            (Some(false), true) => Some(format!("{name} went down")),
-            (Some(true), false) => Some(format!("{name} came back")),
+            (Some(Presence::Up), Presence::Down) => Some(format!("{name} went down")),
+            (Some(Presence::Down), Presence::Up) => Some(format!("{name} came back")),
             _ => None,
         }));
         if self.is_changing && !before.is_changing {

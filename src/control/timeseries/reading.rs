@@ -13,7 +13,7 @@ use crate::recorder::Recorder;
 /// Counters, which the dashboard shows as rates.
 pub(super) const COUNTERS: [SeriesSelector; 17] = [
     by_label("reads", OPERATIONS, "kind", &["get"]),
-    by_label("writes", OPERATIONS, "kind", &["put", "delete"]),
+    by_label("writes", OPERATIONS, "kind", &["put", "delete", "edit"]),
     by_label("ok", OPERATIONS, "outcome", &["ok"]),
     by_label("quorum", OPERATIONS, "outcome", &["quorum"]),
     by_label("overloaded", OPERATIONS, "outcome", &["overloaded"]),

@@ -94,16 +94,30 @@ async fn membership_changes_are_recorded() {
     recorder.abort();
 }
 
+#[tokio::test]
+async fn only_a_node_that_went_down_comes_back() {
+    let mut view = (**testing::node(None).0.snapshot.borrow().view.as_ref().unwrap()).clone();
+    let mut previous: Option<ClusterSummary> = None;
+    let mut events = Vec::new();
+    for liveness in [Liveness::Down, Liveness::Down, Liveness::Up, Liveness::Down, Liveness::Up] {
+        view.members[0].liveness = liveness;
+        let summary = ClusterSummary::of(&view, previous.as_ref());
+        events.extend(previous.iter().flat_map(|before| summary.events_since(before)));
+        previous = Some(summary);
+    }
+    assert_eq!(events, ["node-a went down", "node-a came back"]);
+}
+
 #[test]
 fn each_change_produces_one_event() {
-    let summary = |layout, is_changing, nodes: &[(&str, bool)]| ClusterSummary {
+    let summary = |layout, is_changing, nodes: &[(&str, Presence)]| ClusterSummary {
         layout,
         is_changing,
-        nodes: nodes.iter().map(|(name, is_down)| ((*name).to_owned(), *is_down)).collect(),
+        nodes: nodes.iter().map(|(name, presence)| ((*name).to_owned(), *presence)).collect(),
     };
-    let before = summary(2, false, &[("n1", false), ("n2", false), ("n3", true)]);
+    let before = summary(2, false, &[("n1", Presence::Up), ("n2", Presence::Up), ("n3", Presence::Down)]);
     assert_eq!(before.events_since(&before), Vec::<String>::new());
-    let later = summary(2, true, &[("n2", true), ("n3", false), ("n4", false)]);
+    let later = summary(2, true, &[("n2", Presence::Down), ("n3", Presence::Up), ("n4", Presence::Up)]);
     assert_eq!(
         later.events_since(&before),
         ["n1 left", "n2 went down", "n3 came back", "n4 joined", "Data transfer started"]

@@ -10,6 +10,7 @@
 
 pub mod client;
 pub mod cluster;
+pub mod explanation;
 pub mod format;
 pub mod health;
 pub mod connections;

@@ -19,6 +19,9 @@ pub struct ChangePlan {
     pub pending: Option<LayoutId>,
     /// The members that have yet to agree to cancel that change, or null if it is not being cancelled.
     pub cancel_waits_for: Option<Vec<String>>,
+    /// The nodes that a committed change drops, and that have yet to hand over all their data.
+    #[serde(default)]
+    pub leaving: Vec<String>,
     /// Staged changes, sorted by node name.
     pub staged: Vec<StagedChange>,
     /// The effect on each node, sorted by name.

@@ -36,6 +36,11 @@ impl Database {
         (0..PREFIXES.len()).map(|index| Database { index })
     }
 
+    /// Returns the database that a sloop key belongs to, if any.
+    pub(crate) fn of(key: &Key) -> Option<Database> {
+        Database::all().find(|db| key.as_bytes().starts_with(db.prefix()))
+    }
+
     /// Returns the argument of SELECT for this database.
     pub fn number(self) -> u8 {
         self.index as u8

@@ -16,6 +16,7 @@ mod glob;
 mod database;
 mod float;
 mod value;
+mod contents;
 mod format;
 mod strings;
 mod hashes;
@@ -39,6 +40,7 @@ mod script_tests;
 
 pub use catalog::redis_commands;
 pub use client::{Client, Command, Credentials, ServerStats, credentials};
+pub use contents::Contents;
 pub use cpu_share::Clocks;
 pub use database::{Database, Pattern, put_keys, put_scan};
 pub use error::Error;

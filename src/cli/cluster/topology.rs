@@ -5,7 +5,8 @@ use std::time::Duration;
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
 use sloop_admin_api::cluster::{ClusterStatus, MemberStatus};
-use sloop_admin_api::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange, format_partitions};
+use sloop_admin_api::explanation::PlanExplanation;
+use sloop_admin_api::topology::{ChangePlan, NodePlan, format_partitions};
 use sloop_wire::quorum::parse_quorum;
 
 use crate::command::{CliError, CommandOutput, confirm};
@@ -250,9 +251,9 @@ impl Cancel {
         }
         let mut plan: ChangePlan = printable(api.post("/admin/cluster/cancel", &json!({})).await?)?;
         let started = tokio::time::Instant::now();
-        while let Some(names) = &plan.cancel_waits_for {
+        while let Some(cancellation) = PlanExplanation::of(&plan).cancellation {
             if started.elapsed() > CANCEL_TIMEOUT {
-                return Err(CliError::failure(describe_cancellation(names)));
+                return Err(CliError::failure(cancellation));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
             plan = api.get("/admin/cluster/plan").await?;
@@ -271,16 +272,11 @@ impl Cancel {
             "The change to layout {number} is cancelled. `sloop wait --for converged` waits until its copies are \
              deleted.\n"
         ));
-        for staged in &plan.staged {
-            output.line(&format!("Still staged: {}", describe(&plan, staged)));
+        for change in PlanExplanation::of(&plan).changes {
+            output.line(&format!("Still staged: {change}"));
         }
         Ok(output)
     }
-}
-
-fn describe_cancellation(waits_for: &[String]) -> String {
-    let names = if waits_for.is_empty() { "no node".to_owned() } else { waits_for.join(", ") };
-    format!("the cancellation waits for {names}: start or remove members that are down, and it finishes by itself")
 }
 
 /// Stages a change, and renders the resulting plan.
@@ -311,21 +307,24 @@ async fn confirm_change(api: &AdminClient, name: &str, consequence: &str, yes: b
 /// Formats a plan: the staged changes, their cost, and the next step.
 pub(super) fn render_plan(plan: &ChangePlan) -> CommandOutput {
     let mut output = CommandOutput::default();
+    let explanation = PlanExplanation::of(plan);
     if let Some(pending) = &plan.pending {
         let change = format!("A change from layout {} to {} is in progress", plan.stored.number, pending.number);
-        output.line(&match &plan.cancel_waits_for {
-            Some(names) => format!("{change}, and {}.", describe_cancellation(names)),
+        output.line(&match &explanation.cancellation {
+            Some(cancellation) => format!("{change}, and {cancellation}."),
             None => format!("{change}: `sloop cluster transfers` shows it."),
         });
+    }
+    for departure in &explanation.departures {
+        output.line(departure);
     }
     if plan.staged.is_empty() {
         output.line("No changes are staged.");
         return output;
     }
     add_costs(&mut output, plan);
-    let is_committed = plan.staged.iter().all(|staged| staged.is_committed);
     match &plan.rejection {
-        _ if is_committed && plan.pending.is_some() => output.line("This follows the change in progress by itself."),
+        _ if explanation.is_queued => output.line("This follows the change in progress by itself."),
         None => output.line("Start the change with `sloop cluster commit`, or drop it with `sloop cluster clear`."),
         Some(reason) => output.line(&format!("Cannot commit yet: {reason}")),
     }
@@ -335,9 +334,10 @@ pub(super) fn render_plan(plan: &ChangePlan) -> CommandOutput {
 /// Appends the staged changes, and a table of the data that each node has to copy.
 fn add_costs(output: &mut CommandOutput, plan: &ChangePlan) {
     output.line(&format!("staged changes to layout {}:", plan.pending.as_ref().unwrap_or(&plan.stored).number));
-    for staged in &plan.staged {
+    let PlanExplanation { changes, warnings, consequences, .. } = PlanExplanation::of(plan);
+    for (staged, change) in plan.staged.iter().zip(changes) {
         let note = if staged.is_committed { " (committed)" } else { "" };
-        output.line(&format!("  {}{note}", describe(plan, staged)));
+        output.line(&format!("  {change}{note}"));
     }
     table(output, &["NODE", "ZONE", "PARTITIONS", "AFTER", "GAINS", "BYTES", "TIME"], plan.nodes.iter().map(row));
     output.line(&format!(
@@ -348,45 +348,11 @@ fn add_costs(output: &mut CommandOutput, plan: &ChangePlan) {
         plan.copies,
         if plan.copies == 1 { "replica" } else { "replicas" }
     ));
-    for warning in &plan.warnings {
+    for consequence in consequences {
+        output.line(&consequence);
+    }
+    for warning in warnings {
         output.line(&format!("Warning: {warning}"));
-    }
-    if !plan.lost_partitions.is_empty() {
-        output.line(&format!(
-            "Warning: {} partitions have no replica left, and all of their keys are lost: {}",
-            plan.lost_partitions.len(),
-            format_partitions(&plan.lost_partitions)
-        ));
-    }
-    if plan.partitions_without_majority > 0 {
-        output.line(&format!(
-            "Warning: {} partitions lose half of their replicas or more. Their linearizable keys (=...) may return to \
-             an earlier value, and a lock may be granted twice (docs/operating/recover.md).",
-            plan.partitions_without_majority
-        ));
-    }
-}
-
-fn describe(plan: &ChangePlan, staged: &StagedChange) -> String {
-    let node = &staged.node;
-    let from = staged.from.as_deref().unwrap_or("");
-    let to = staged.to.as_deref().unwrap_or("");
-    match staged.change {
-        ChangeKind::Join => format!("{node} joins"),
-        ChangeKind::Leave => format!("{node} hands over its data, and leaves"),
-        ChangeKind::Remove => format!("{node} is removed, and its replicas count as lost"),
-        ChangeKind::Replace if staged.has_joined == Some(true) => {
-            format!("{node} is replaced by an empty node of the same name")
-        }
-        ChangeKind::Replace => {
-            format!("{node} waits for its replacement: start a node with --name {node}, --join and an empty --data-dir")
-        }
-        ChangeKind::Weight => format!("{node} gets weight {to} instead of {from}"),
-        ChangeKind::Zone => format!("{node} gets zone \"{to}\" instead of \"{from}\""),
-        ChangeKind::Replicas => {
-            let factor = if from == to { format!("stays {to}") } else { format!("changes from {from} to {to}") };
-            format!("the replication factor {factor}, with R = {} and W = {}", plan.read_quorum, plan.write_quorum)
-        }
     }
 }
 

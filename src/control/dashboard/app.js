@@ -1,8 +1,9 @@
 // The application shell: polls the node, renders the view that the URL names, and stores the user's settings.
 
+import { send } from './api.js'
 import { h, icon, iconUrl, setAttr, setText } from './dom.js'
 import { clock, sentences } from './format.js'
-import { unresponsiveFinding, health } from './health.js'
+import { unresponsiveFinding, pausedFinding, health } from './health.js'
 import cluster from './views/cluster.js'
 import requests from './views/requests.js'
 import keys from './views/keys.js'
@@ -16,93 +17,132 @@ const GRACE_MS = 2500
 const RETRY_MS = 1000
 
 const $ = id => document.getElementById(id)
-const state = { live: null, layout: null, history: [], health: null, isStale: false }
+const NO_DATA = { live: null, layout: null, history: [] }
+/** `staleness` is why the data is not current: 'paused', 'unresponsive' or null. */
+const state = { ...NO_DATA, staleness: null }
 let view = null
 let viewName = null
-let seenAt = Date.now()
+let seenAt = 0
+/** When the next response is overdue. */
+let dueAt = 0
 /** The node's error message, if it responded with one. */
 let problem = null
 /** The error that is shown instead of a view. */
 let shownError = ''
 
 /** Sends an API request with the token, and prompts for a token if the node responds with 401. */
-export async function request(path, { timeout = 10000, ...options } = {}) {
+async function request(path, options) {
   const token = sessionStorage.getItem('token')
-  const headers = { ...options.headers, 'X-Requested-With': 'sloop' }
-  if (token) headers.Authorization = `Bearer ${token}`
-  // Relative to the page, which a proxy may serve under a prefix.
-  const response = await fetch(`.${path}`, { signal: AbortSignal.timeout(timeout), ...options, headers })
-  if (response.status === 401) {
-    await promptForToken({ isNeeded: true, why: token ? 'Invalid token. ' : '' })
-    return request(path, { timeout, ...options })
+  try {
+    return await send(path, token, options)
+  } catch (error) {
+    if (error.status === 401 && token === sessionStorage.getItem('token')) {
+      forgetData()
+      promptForToken({ isNeeded: true, why: token ? 'Invalid token. ' : '' })
+    }
+    throw error
   }
-  const body = await response.json()
-  if (!response.ok && response.status !== 404) throw Object.assign(new Error(body.error), { status: response.status })
-  return body
+}
+
+/** Stops polling, and removes everything that was fetched with the current token. */
+function forgetData() {
+  polls++
+  clearTimeout(timer)
+  Object.assign(state, NO_DATA)
+  view?.close?.()
+  view = viewName = null
+  $('view').replaceChildren()
+  setText($('served'), '')
+  showError('')
+  setTabStatus({ level: 'busy', title: 'Signing in' })
+  updateStaleness()
 }
 
 /** All requests that need a token share one dialog. Esc closes it if the current token is still valid. */
 let dialog = null
 function promptForToken({ isNeeded, why = '' }) {
-  dialog ??= new Promise(done => {
-    const field = h('input', { type: 'password', id: 'token', autocomplete: 'off', required: true })
-    function close() {
-      dialog = null
-      seenAt = Date.now()
-      $('access').hidden = !sessionStorage.getItem('token')
-      box.remove()
-      done()
+  if (dialog) return
+  const field = h('input', { type: 'password', id: 'token', autocomplete: 'off', required: true })
+  const invalid = h('p', { className: 'problem', role: 'alert' })
+  function submit(event) {
+    const token = field.value.trim()
+    if (/^[!-~]+$/.test(token)) {
+      sessionStorage.setItem('token', token)
+      forgetData()
+    } else {
+      event.preventDefault()
+      setText(invalid, 'This is not a token: tokens have only ASCII letters, digits and punctuation, and no spaces.')
     }
-    const form = h(
-      'form',
-      { method: 'dialog', onsubmit: () => sessionStorage.setItem('token', field.value) },
-      h('h2', {}, isNeeded ? 'This node requires a token' : 'Use another token'),
-      h(
-        'p',
-        {},
-        why,
-        'Enter the node’s ',
-        h('code', {}, 'token'),
-        ' setting, or a token created with ',
-        h('code', {}, 'sloop token add'),
-        '. It is stored only until you close this tab.',
-      ),
-      h('label', { htmlFor: 'token' }, 'Token'),
-      field,
-      h('button', { className: 'primary' }, 'Sign in'),
-    )
-    const cancel = event => isNeeded && event.preventDefault()
-    const box = h('dialog', { className: 'token', oncancel: cancel, onclose: close }, form)
-    document.body.append(box)
-    box.showModal()
-  })
-  return dialog
+  }
+  function close() {
+    dialog.remove()
+    dialog = null
+    $('access').hidden = !sessionStorage.getItem('token')
+    if (!view) route()
+    refresh()
+  }
+  const form = h(
+    'form',
+    { method: 'dialog', onsubmit: submit },
+    h('h2', {}, isNeeded ? 'This node requires a token' : 'Use another token'),
+    h(
+      'p',
+      {},
+      why,
+      'Enter the node’s ',
+      h('code', {}, 'token'),
+      ' setting, or a token created with ',
+      h('code', {}, 'sloop token add'),
+      '. It is stored only until you close this tab.',
+    ),
+    h('label', { htmlFor: 'token' }, 'Token'),
+    field,
+    invalid,
+    h('button', { className: 'primary' }, 'Sign in'),
+  )
+  const cancel = event => isNeeded && event.preventDefault()
+  dialog = h('dialog', { className: 'token', oncancel: cancel, onclose: close }, form)
+  document.body.append(dialog)
+  dialog.showModal()
 }
-const changeToken = () => promptForToken({ isNeeded: false }).then(refresh)
+const changeToken = () => promptForToken({ isNeeded: false })
 
 const period = () => +$('every').value * 1000
+const isPaused = () => !period() || document.hidden
 let timer = 0
-let isFetching = false
+/** Counts the polls. Only the response to the last one is used. */
+let polls = 0
 
 async function refresh() {
   clearTimeout(timer)
-  if (isFetching) return
-  isFetching = true
+  if (!view) return
+  const poll = ++polls
   let next = period()
   try {
     const live = await request(`/admin/live?since=${state.history.at(-1)?.t ?? 0}`, { timeout: 4000 })
-    await accept(live)
+    // Fetch the partition map only when the layout has changed.
+    const layout = state.layout?.number === live.cluster.layout.number ? null : await request('/admin/layout')
+    if (poll !== polls) return
+    accept(live, layout)
     queueMicrotask(draw) // A rendering error must not count as a failed request.
   } catch (error) {
+    if (poll !== polls) return
     problem = error.status ? error.message : null
     // Stop showing data that the token may no longer see.
     if (error.status === 403) state.live = null
-    if (!state.live) showError(problem ?? 'the node is not responding: check that it is running', error.status)
-    next = Math.min(next, RETRY_MS)
+    if (!state.live) showError(error.message, error.status)
+    next = RETRY_MS
   }
-  isFetching = false
   updateStaleness()
-  if (period() && !document.hidden) timer = setTimeout(refresh, next)
+  if (!isPaused() || (!state.live && !document.hidden)) timer = setTimeout(refresh, next)
+}
+
+/** Polls at once, unless the page is now paused. Its data counts as old until the response arrives. */
+function reschedule() {
+  if (state.staleness !== 'unresponsive') dueAt = Date.now() + GRACE_MS
+  updateStaleness()
+  if (isPaused() && state.live) clearTimeout(timer)
+  else refresh()
 }
 
 /** Shows an error instead of the view. `text` has the form "reason: details". */
@@ -123,32 +163,36 @@ function showError(text, status) {
   )
 }
 
-async function accept(live) {
+function accept(live, layout) {
   seenAt = Date.now()
+  dueAt = seenAt + period() + GRACE_MS
   problem = null
   showError('')
+  state.staleness = null
   state.history = [...state.history, ...live.history].filter(point => point.t > live.at - HISTORY_MS)
-  // Fetch the partition map only when the layout has changed.
-  if (state.layout?.number !== live.cluster.layout.number) {
-    const { number, nodes, replicas } = await request('/admin/layout')
+  if (layout) {
+    const { number, nodes, replicas } = layout
     state.layout = { number, replicas: replicas.map(indexes => indexes.map(i => nodes[i])) }
   }
   state.live = live
 }
 
-/** Marks the page as stale once a response is overdue, so that old data does not look healthy. */
+/** Marks the page as stale while it is paused or a response is overdue, so that old data does not look healthy. */
 let overdue = 0
 function updateStaleness() {
   clearTimeout(overdue)
-  const left = seenAt + period() + GRACE_MS - Date.now()
-  const isStale = state.live !== null && !dialog && period() > 0 && !document.hidden && left <= 0
+  const left = dueAt - Date.now()
   if (left > 0) overdue = setTimeout(updateStaleness, left + 1)
-  if (isStale) setText($('stale'), `No response from ${state.live.cluster.self} since ${clock(seenAt)}`)
-  if (isStale === state.isStale) return
-  state.isStale = isStale
-  document.body.classList.toggle('old', isStale)
-  $('stale').hidden = !isStale
-  draw()
+  const before = state.staleness
+  if (!state.live) state.staleness = null
+  else if (isPaused()) state.staleness = 'paused'
+  else if (left <= 0) state.staleness = 'unresponsive'
+  document.body.classList.toggle('old', !!state.staleness)
+  $('stale').hidden = !state.staleness
+  $('stale').className = state.staleness ?? ''
+  const cause = state.staleness === 'paused' ? 'Paused: not refreshed' : `No response from ${state.live?.cluster.self}`
+  setText($('stale'), state.staleness ? `${cause} since ${clock(seenAt)}` : '')
+  if (state.staleness !== before) draw()
 }
 
 const COLOURS = { ok: '#2fa390', busy: '#4d94f0', warn: '#e59a22', bad: '#ee5f3c' }
@@ -160,8 +204,12 @@ function setTabStatus({ level, title }) {
 
 function draw() {
   if (!state.live) return
-  const live = state.isStale ? { ...state.live, flow: [], nodes: {} } : state.live
-  const finding = state.isStale ? unresponsiveFinding(live.cluster, clock(seenAt), problem) : health(live.cluster)
+  let { live } = state
+  let finding = state.staleness ? pausedFinding(clock(seenAt)) : health(live.cluster)
+  if (state.staleness === 'unresponsive') {
+    live = { ...live, flow: [], nodes: {} }
+    finding = unresponsiveFinding(live.cluster, clock(seenAt), problem)
+  }
   setTabStatus(finding)
   setText($('served'), `Served by ${live.cluster.self}`)
   document.querySelector('nav [href="#experiments"]').hidden = !live.experiments
@@ -176,6 +224,7 @@ function draw() {
 }
 
 function route() {
+  if (dialog && !view) return
   const [requested, ...rest] = location.hash.slice(1).split('/')
   const next = VIEWS[requested] ? requested : 'cluster'
   if (next !== viewName) {
@@ -201,8 +250,13 @@ document.querySelector('nav').append(...Object.keys(VIEWS).map(link))
 $('every').value = localStorage.getItem('every') ?? '2'
 $('every').onchange = () => {
   localStorage.setItem('every', $('every').value)
-  seenAt = Date.now()
-  refresh()
+  reschedule()
+}
+
+// Following the link would change the hash, which names the view.
+document.querySelector('.skip').onclick = event => {
+  event.preventDefault()
+  $('view').focus()
 }
 
 $('access').hidden = !sessionStorage.getItem('token')
@@ -231,10 +285,6 @@ addEventListener('keydown', event => {
   }
 })
 addEventListener('hashchange', route)
-document.addEventListener('visibilitychange', () => {
-  if (document.hidden) return
-  seenAt = Date.now() // A hidden tab does not poll.
-  refresh()
-})
+document.addEventListener('visibilitychange', reschedule)
 route()
 refresh()

@@ -1,6 +1,8 @@
 // DOM helpers. Elements are created once and updated only when a value changes, so that nothing flickers or loses the
 // focus.
 
+import { describeError } from './format.js'
+
 export function h(tag, props = {}, ...children) {
   const element = document.createElement(tag)
   for (const [name, value] of Object.entries(props)) {
@@ -56,6 +58,15 @@ const SHAPES = {
 export function icon(level, more = {}) {
   const shape = svg('path', { d: SHAPES[level], 'fill-rule': 'evenodd' })
   return svg('svg', { viewBox: '0 0 24 24', class: 'icon', 'data-level': level, 'aria-hidden': 'true', ...more }, shape)
+}
+
+/** Creates a paragraph with an error message. */
+export const problem = message => h('p', { className: 'problem' }, icon('bad'), describeError(message))
+
+/** Creates a table. Each of `heads` is a text or a cell. */
+export function table(className, heads, rows) {
+  const cells = heads.map(head => (typeof head === 'string' ? h('th', { scope: 'col' }, head) : head))
+  return h('table', { className }, h('thead', {}, h('tr', {}, cells)), h('tbody', {}, rows))
 }
 
 export function iconUrl(level, colour) {

@@ -73,6 +73,8 @@ export function ago(ms) {
 
 export const clock = t => new Date(t).toLocaleTimeString('en-GB')
 
+export const dateTime = t => new Date(t).toLocaleString('sv')
+
 export function names(list) {
   if (list.length < 2) return list.join('')
   if (list.length > 4) return `${list.slice(0, 3).join(', ')} and ${list.length - 3} more`
@@ -88,6 +90,13 @@ export function sentences(message) {
   return [sentence(reason), sentence(more.join(': '))]
 }
 
+export const quoteCommands = text => text.replace(/`(.*?)`/g, '“$1”')
+
+/** Formats an API message as a sentence. A leading name such as n1 keeps its case. */
+export const describeError = message =>
+  quoteCommands(message.replace(/^[a-z]+[ :]/, word => word[0].toUpperCase() + word.slice(1))) +
+  (message.endsWith('.') ? '' : '.')
+
 // Keys are arbitrary bytes. These functions hold them in binary strings, with one character per byte, as `atob` does.
 
 const UTF8_SEQUENCE = /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[^]/g
@@ -99,11 +108,13 @@ const fromHex = digits => String.fromCharCode(parseInt(digits, 16))
 const escapeBytes = binary => binary.replace(/[^]/g, byte => `\\x${hex(byte)}`)
 
 export const toUtf8 = text => Array.from(new TextEncoder().encode(text), byte => String.fromCharCode(byte)).join('')
+export const toHex = key => key.replace(/[^]/g, hex)
 export const percentEncode = key => key.replace(/[^\w.~-]/g, byte => `%${hex(byte).toUpperCase()}`)
 export const percentDecode = path => path.replace(/%([\da-f]{2})/gi, (_, digits) => fromHex(digits))
 
 function escapeCharacter(sequence) {
   if (sequence === '\\') return '\\\\'
+  if (sequence.length === 1) return sequence >= ' ' && sequence <= '~' ? sequence : escapeBytes(sequence)
   try {
     const character = decodeURIComponent(percentEncode(sequence))
     return INVISIBLE.test(character) ? escapeBytes(sequence) : character
@@ -112,8 +123,10 @@ function escapeCharacter(sequence) {
   }
 }
 
+export const escapeText = binary => binary.replace(UTF8_SEQUENCE, escapeCharacter)
+
 /** Formats a key unambiguously. Invalid UTF-8, invisible characters and outer spaces become `\xNN`. */
-export const escapeKey = key => key.replace(UTF8_SEQUENCE, escapeCharacter).replace(/^ | $/g, escapeBytes)
+export const escapeKey = key => escapeText(key).replace(/^ | $/g, escapeBytes)
 
 /** Reverses `escapeKey`. */
 export const parseKey = text =>

@@ -1,12 +1,13 @@
 // Turns the findings that the node reports into the headline of the page.
 
-import { plural, sentences } from './format.js'
+import { plural, quoteCommands, sentences } from './format.js'
 
 const LEVELS = { critical: 'bad', warning: 'warn', info: 'busy' }
 
 /** The findings whose advice can be followed in the Topology view. */
 const LINKS = {
   node_down: node => `#topology/${node}`,
+  node_leaving: () => '#topology',
   node_staged: () => '#topology',
   replacement_empty: () => '#topology',
   removal_incomplete: () => '#topology',
@@ -14,7 +15,7 @@ const LINKS = {
 }
 
 function present({ name, severity, node, summary, cause, advice }) {
-  const steps = [{ text: advice.replace(/`(.*?)`/g, '“$1”'), to: LINKS[name]?.(node) }]
+  const steps = [{ text: quoteCommands(advice), to: LINKS[name]?.(node) }]
   return { level: LEVELS[severity], title: summary, text: cause, steps }
 }
 
@@ -27,6 +28,13 @@ function healthy({ nodes, layout }) {
 export function health(cluster) {
   const [first = healthy(cluster), ...also] = cluster.health.findings.map(present)
   return { ...first, also, partitions: cluster.health.partitions }
+}
+
+/** Returns the finding for when the page does not poll. */
+export function pausedFinding(since) {
+  const text = `The page shows the state at ${since}. The cluster may have changed since.`
+  const steps = [{ text: 'Choose a refresh interval to resume.' }]
+  return { level: 'busy', title: 'Paused', text, steps, also: [], partitions: null }
 }
 
 /** Returns the finding for when the node that serves the page is unreachable, or responds with `problem`. */

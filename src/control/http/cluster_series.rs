@@ -22,13 +22,13 @@ pub(super) struct DataPoint<'a> {
     rates: BTreeMap<&'a str, f64>,
     /// The p50, p95 and p99 in milliseconds, by name. Histograms without samples are absent.
     times: BTreeMap<&'a str, [f64; 3]>,
-    /// For each node that reported: requests per second, p99 latency in milliseconds, and success rate from 0 to 1. The
-    /// last two are null if there were no requests.
+    /// For each node that reported: requests per second, p99 latency in milliseconds, success rate from 0 to 1, and the
+    /// number of requests behind that rate. The latency and the success rate are null if there were no requests.
     nodes: BTreeMap<&'a str, NodeSummary>,
 }
 
-/// Requests per second, p99 latency in milliseconds, and success rate.
-type NodeSummary = (f64, Option<f64>, Option<f64>);
+/// Requests per second, p99 latency in milliseconds, success rate, and its weight.
+type NodeSummary = (f64, Option<f64>, Option<f64>, u64);
 
 /// The aggregated time series of the cluster.
 #[derive(Debug, Default)]
@@ -141,7 +141,7 @@ fn summarize(sample: &Sample) -> NodeSummary {
     }
     let total = count("ok") + count("quorum") + count("overloaded") + count("error");
     let success_rate = if total > 0 { Some(round(count("ok") as f64 / total as f64)) } else { None };
-    (round(rate(count("reads") + count("writes"), sample)), latencies.percentile(0.99).map(round), success_rate)
+    (round(rate(count("reads") + count("writes"), sample)), latencies.percentile(0.99).map(round), success_rate, total)
 }
 
 #[cfg(test)]
@@ -169,7 +169,7 @@ mod tests {
 
         assert_eq!(recent.iter().map(|interval| interval.t).collect::<Vec<_>>(), [4_000]);
         assert_eq!((recent[0].rates["reads"], recent[0].rates["quorum"]), (210.0, 50.0));
-        assert_eq!(recent[0].nodes["a"], (200.0, None, Some(0.75)));
+        assert_eq!(recent[0].nodes["a"], (200.0, None, Some(0.75), 400));
         assert_eq!(
             (series.last_sample_end(NodeId::from_name("a")), series.last_sample_end(NodeId::from_name("c"))),
             (4_000, 0)

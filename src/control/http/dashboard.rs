@@ -26,9 +26,10 @@ macro_rules! file {
     };
 }
 
-const FILES: [File; 15] = [
+const FILES: [File; 21] = [
     ("/", HTML, include_str!("../dashboard/index.html")),
     file!("style.css", STYLE),
+    file!("api.js", SCRIPT),
     file!("app.js", SCRIPT),
     file!("chart.js", SCRIPT),
     file!("dom.js", SCRIPT),
@@ -37,8 +38,13 @@ const FILES: [File; 15] = [
     file!("queries.js", SCRIPT),
     file!("ring.js", SCRIPT),
     file!("health.js", SCRIPT),
+    file!("values.js", SCRIPT),
     file!("views/cluster.js", SCRIPT),
+    file!("views/copies.js", SCRIPT),
+    file!("views/editor.js", SCRIPT),
     file!("views/experiments.js", SCRIPT),
+    file!("views/key.js", SCRIPT),
+    file!("views/key_list.js", SCRIPT),
     file!("views/keys.js", SCRIPT),
     file!("views/requests.js", SCRIPT),
     file!("views/topology.js", SCRIPT),
@@ -67,7 +73,7 @@ mod tests {
     use super::*;
 
     /// Size limit for the dashboard, which must load quickly over slow connections.
-    const MAX_BYTES: usize = 120_000;
+    const MAX_BYTES: usize = 125_000;
 
     fn count(dir: &Path) -> usize {
         let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());

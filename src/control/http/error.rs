@@ -35,6 +35,12 @@ pub(super) enum ApiError {
     UnsupportedPrecondition { header: HeaderName },
     #[error("If-Match does not match the current ETag, and nothing was done: read again to get it")]
     TagMismatch,
+    #[error("the key has changed since it was shown, and nothing was written")]
+    KeyChanged,
+    #[error("{reason}")]
+    ReadOnlyKey { reason: &'static str },
+    #[error("the plan has changed since it was shown, and nothing was done: review it again")]
+    PlanChanged,
     #[error("cross-origin request from {origin} to {host} rejected. A reverse proxy must forward the Host header")]
     CrossOrigin { origin: String, host: String },
     #[error("unrecognised host {host}: use the node's address, \"localhost\" or its host name, or set a token")]
@@ -76,12 +82,14 @@ impl ApiError {
             ApiError::BodyTimeout { .. } | ApiError::BodyTooSlow => StatusCode::REQUEST_TIMEOUT,
             ApiError::UnsupportedEncoding { .. } => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             ApiError::UnsupportedPrecondition { .. } => StatusCode::BAD_REQUEST,
-            ApiError::TagMismatch => StatusCode::PRECONDITION_FAILED,
+            ApiError::TagMismatch | ApiError::KeyChanged => StatusCode::PRECONDITION_FAILED,
             ApiError::CrossOrigin { .. } | ApiError::UnknownHost { .. } | ApiError::ExperimentsDisabled => {
                 StatusCode::FORBIDDEN
             }
             ApiError::Busy
             | ApiError::ExperimentRunning
+            | ApiError::ReadOnlyKey { .. }
+            | ApiError::PlanChanged
             | ApiError::CommandRejected(_)
             | ApiError::DoesNotFit { .. } => StatusCode::CONFLICT,
             ApiError::NotReady(_) => StatusCode::SERVICE_UNAVAILABLE,

@@ -13,7 +13,7 @@ use sloop_admin_api::connections::NodeConnections;
 use sloop_admin_api::hotspots::{ClusterHotspots, NodeHotspots};
 use sloop_admin_api::repairs::{ClusterRepairs, NodeRepairs};
 use sloop_admin_api::scrub::{ClusterScrubs, NodeScrub, ScrubRequest};
-use sloop_admin_api::topology::{ChangePlan, TransferStatus};
+use sloop_admin_api::topology::TransferStatus;
 use sloop_wire::limits::MAX_KEY_BYTES;
 use sloop_wire::request::MAX_PAGE_LIMIT;
 
@@ -22,6 +22,7 @@ use super::admin::{Health, MerkleSnapshot, NodeInfo};
 use super::batch::BatchGetRequest;
 use super::changes::ChangesResponse;
 use super::cluster::PartitionMap;
+use super::contents::{KeyContents, ReplaceValuesRequest};
 use super::experiments::ExperimentRun;
 use super::kv::ListResponse;
 use super::node_stats::NodeStats;
@@ -31,7 +32,8 @@ use super::replicas::KeyReplicas;
 use super::request::{VALUE_BYTES, WriteRequest};
 use super::response::{AbsentResponse, EditResponse, GetResponse, SiblingsResponse, WriteResponse};
 use super::topology::{
-    CommitRequest, EmptyRequest, NodeRequest, ReplaceRequest, ReplicasRequest, WeightRequest, ZoneRequest,
+    CommitRequest, EmptyRequest, NodeRequest, PlanRequest, PlanResponse, ReplaceRequest, ReplicasRequest,
+    WeightRequest, ZoneRequest,
 };
 use crate::node::BenchRequest;
 
@@ -229,7 +231,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
     let health = |path, id, summary, when_ok| {
         node(path, id, summary).response(200, when_ok, &status).response(503, "the check failed", &status)
     };
-    let plan = json_of::<ChangePlan>(responses);
+    let plan = json_of::<PlanResponse>(responses);
     let empty = json_of::<EmptyRequest>(requests);
     let experiments = json_of::<Vec<ExperimentRun>>(responses);
     let command = |id, summary| {
@@ -323,6 +325,20 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
             .parameters(slice::from_ref(&key))
             .response(200, "replicas and versions", &json_of::<KeyReplicas>(responses))
             .errors(READ),
+        cluster("/admin/copies/", "copiesOfHexKey", "Show the versions of a key given in hexadecimal.")
+            .parameters(slice::from_ref(&hex))
+            .response(200, "replicas and versions", &json_of::<KeyReplicas>(responses))
+            .errors(READ),
+        Operation::new("get", "/admin/contents", "contents", "keys", "Read a key for the dashboard.")
+            .parameters(slice::from_ref(&hex))
+            .response(200, "the values and fields, with Redis types decoded", &json_of::<KeyContents>(responses))
+            .errors(READ),
+        Operation::new("put", "/admin/contents", "replaceValues", "keys", "Replace values that the dashboard shows.")
+            .parameters(slice::from_ref(&hex))
+            .required_body(&json_of::<ReplaceValuesRequest>(requests))
+            .response(200, "the value was written", &written)
+            .errors(WRITE)
+            .errors(&[(409, "the key is read-only or too large"), (412, "a value in `from` no longer exists")]),
         cluster("/admin/experiments", "experiments", "List this node's experiments.")
             .response(200, "all experiments, newest first", &experiments)
             .errors(&[MALFORMED]),
@@ -387,9 +403,9 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         node_command("zone", "Stage a new zone for a node.", json_of::<ZoneRequest>(requests)),
         command("replicas", "Stage a new replication factor.").required_body(&json_of::<ReplicasRequest>(requests)),
         command("commit", "Commit all staged changes.").body(&json_of::<CommitRequest>(requests)),
-        command("cancel", "Cancel the layout change in progress.").body(&empty),
+        command("cancel", "Cancel the layout change in progress.").body(&json_of::<PlanRequest>(requests)),
         command("finalize-upgrade", "Raise the cluster version, which rules out a downgrade.").body(&empty),
-        command("clear", "Discard all staged changes except joins.").body(&empty),
+        command("clear", "Discard all staged changes except joins.").body(&json_of::<PlanRequest>(requests)),
     ]
 }
 

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::{Deserialize, Serialize};
 use sloop_admin_api::cluster::Liveness;
 use sloop_replication::ring::{self, Member};
 use sloop_wire::message::Request;
+use sloop_wire::types::Key;
 use tokio::task::JoinSet;
 
 use super::access::AuthorizedRequest;
@@ -52,6 +54,8 @@ struct ReplicaStatus<'a> {
 struct ReplicatedVersion {
     #[serde(flatten)]
     field: FieldName,
+    #[serde(skip_deserializing)]
+    kind: VersionKind,
     /// Unique ID of the version.
     dot: String,
     /// The node that coordinated the write, or its actor ID in hexadecimal if that node has left.
@@ -76,6 +80,41 @@ struct ReplicatedVersion {
     vector_clock: BTreeMap<String, u64>,
 }
 
+/// What a stored version stands for. A counter's `part` is not its count. A `receipt` records a patch or a delete of a
+/// key with fields.
+#[derive(Clone, Copy, Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "camelCase")]
+enum VersionKind {
+    #[default]
+    Value,
+    Part,
+    Deleted,
+    Expired,
+    DeletedOrExpired,
+    Ttl,
+    TtlCleared,
+    Receipt,
+}
+
+impl ReplicatedVersion {
+    fn classify(&self, key: &Key, key_has_fields: bool) -> VersionKind {
+        let expires = self.expires_at_millis.is_some();
+        match (self.field.field.as_deref(), &self.field.counter) {
+            (_, Some(_)) if !self.tombstone => VersionKind::Part,
+            _ if !self.tombstone => VersionKind::Value,
+            (Some(""), _) if expires => VersionKind::Ttl,
+            (Some(""), _) => VersionKind::TtlCleared,
+            (None, None) if key_has_fields => VersionKind::Receipt,
+            // Garbage collection has dropped the bytes of an expired value.
+            (_, None) if self.expired => VersionKind::Expired,
+            // The expiry of a linearizable key leaves the same tombstone as a delete.
+            _ if key.is_linearizable() => VersionKind::DeletedOrExpired,
+            _ => VersionKind::Deleted,
+        }
+    }
+}
+
 /// The relevant part of a replica's response to `/debug/siblings/{key}`.
 #[derive(Deserialize)]
 struct ReplicaResponse {
@@ -83,15 +122,14 @@ struct ReplicaResponse {
 }
 
 pub(super) async fn replicas(AuthorizedRequest { state, requester, uri, .. }: AuthorizedRequest) -> Result {
-    request::require_empty_query(&uri)?;
-    let key = request::key(&uri, "/admin/copies/")?;
+    let key = request::key_or_hex(&uri, "/admin/copies/")?;
     // Authorize here: the other replicas see this node's credentials, not the requester's.
     requester.access.check(&Request::Siblings(key.clone()))?;
     let view = state.view()?;
     let partition = state.node.ring.partition(&key);
     let replicas: Vec<&Member> = view.layout.replicas(partition).filter_map(|node| view.member(node)).collect();
     let mut requests = JoinSet::new();
-    let path = uri.path().strip_prefix("/admin/copies/").unwrap_or_default();
+    let path = percent_encode(key.as_bytes(), NON_ALPHANUMERIC);
     let path = format!("/debug/siblings/{path}?{VALUE_BYTES}={VALUE_PREVIEW_BYTES}");
     for replica in replicas.iter().filter(|replica| replica.node != view.me && replica.liveness != ring::Liveness::Down)
     {
@@ -114,7 +152,7 @@ pub(super) async fn replicas(AuthorizedRequest { state, requester, uri, .. }: Au
         key_base64: Base64(key.as_bytes()),
         partition: partition.0,
         replicas: statuses.collect(),
-        versions: merge_versions(responses),
+        versions: merge_versions(&key, responses),
     }))
 }
 
@@ -126,15 +164,24 @@ async fn query_replica(node: NodeContext, replica: Member, path: String) -> Opti
     Some((replica.name.to_string(), serde_json::from_slice(&response.body).ok()?))
 }
 
-fn merge_versions(responses: BTreeMap<String, ReplicaResponse>) -> Vec<ReplicatedVersion> {
-    let mut versions: BTreeMap<String, ReplicatedVersion> = BTreeMap::new();
+fn merge_versions(key: &Key, responses: BTreeMap<String, ReplicaResponse>) -> Vec<ReplicatedVersion> {
+    // Replicas can differ in what is left of a version, for example if only some have seen the removal of a counter.
+    let mut versions: BTreeMap<(String, Option<String>), ReplicatedVersion> = BTreeMap::new();
     for (replica, response) in responses {
         for mut version in response.siblings {
             version.by = version.vector_clock.keys().next().cloned().unwrap_or_default();
-            versions.entry(version.dot.clone()).or_insert(version).on.push(replica.clone());
+            versions
+                .entry((version.dot.clone(), version.value_base64.clone()))
+                .or_insert(version)
+                .on
+                .push(replica.clone());
         }
     }
     let mut versions: Vec<ReplicatedVersion> = versions.into_values().collect();
+    let has_fields = versions.iter().any(|version| version.field.field.is_some() || version.field.counter.is_some());
+    for version in &mut versions {
+        version.kind = version.classify(key, has_fields);
+    }
     versions.sort_by_key(|version| std::cmp::Reverse(version.lww_millis));
     versions
 }

@@ -3,12 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::body::Body;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use sloop_admin_api::explanation::PlanExplanation;
 use sloop_admin_api::quorum::DefaultQuorum;
 use sloop_admin_api::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange, format_partitions};
-use sloop_replication::membership::{AdminCommand, CommandError, Plan};
-use sloop_replication::ring::View;
+use sloop_replication::codec::auth::sha256;
+use sloop_replication::membership::{AdminCommand, CommandError, MemberState, MemberTable, Plan};
+use sloop_replication::ring::{ChangeStep, View};
+use sloop_wire::limits::MAX_WEIGHT;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
@@ -19,6 +22,20 @@ use super::node_stats::{NodeStats, collect_stats};
 use super::plan_warnings::{partition_warning, placement_warnings};
 use super::{ApiError, AppState, Phase, Result, request, response};
 use crate::node::NodeContext;
+
+/// A plan, what it means, and what can be done with it.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename = "ChangePlan", rename_all = "camelCase")]
+pub(super) struct PlanResponse {
+    #[serde(flatten)]
+    plan: ChangePlan,
+    explanation: PlanExplanation,
+    /// Whether a change is in progress that this node can still be asked to cancel.
+    can_cancel: bool,
+    /// Identifies the plan, apart from its estimates.
+    revision: String,
+}
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -45,8 +62,8 @@ pub(super) struct ReplaceRequest {
 pub(super) struct WeightRequest {
     /// Name of the node.
     node: String,
-    #[cfg_attr(test, schemars(range(min = 1, max = sloop_wire::limits::MAX_WEIGHT)))]
-    weight: u32,
+    #[cfg_attr(test, schemars(with = "u32", range(min = 1, max = MAX_WEIGHT)))]
+    weight: serde_json::Value,
 }
 
 #[derive(Deserialize)]
@@ -80,17 +97,27 @@ pub(super) struct EmptyRequest {}
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub(super) struct PlanRequest {
+    /// The `revision` of the plan that was reviewed. The request is rejected if the plan has changed.
+    revision: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(super) struct CommitRequest {
     /// The plan's `lostPartitions`, to confirm that they start again empty.
     #[serde(default)]
     accept_data_loss: Vec<u16>,
+    /// The `revision` of the plan that was reviewed. The request is rejected if the plan has changed.
+    revision: Option<String>,
 }
 
 pub(super) async fn plan(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     request::require_empty_query(&uri)?;
     let view = state.view()?;
-    submit(&state, &view, AdminCommand::Plan).await
+    submit(&state, &view, AdminCommand::Plan, None).await
 }
 
 pub(super) async fn leave(request: AuthorizedRequest, body: Body) -> Result {
@@ -111,6 +138,9 @@ pub(super) async fn replace(request: AuthorizedRequest, body: Body) -> Result {
 
 pub(super) async fn weight(request: AuthorizedRequest, body: Body) -> Result {
     let WeightRequest { node, weight } = request.parse_body(body, r#"{"node": "..", "weight": 1}"#).await?;
+    let weight = u32::deserialize(&weight).map_err(|_| CommandError::Invalid {
+        reason: format!("the weight must be an integer from 1 to {MAX_WEIGHT}, not {weight}"),
+    })?;
     request.execute(AdminCommand::Weight(request.resolve_node(&node)?, weight)).await
 }
 
@@ -127,19 +157,20 @@ pub(super) async fn replicas(request: AuthorizedRequest, body: Body) -> Result {
 }
 
 pub(super) async fn commit(request: AuthorizedRequest, body: Body) -> Result {
-    let CommitRequest { accept_data_loss } = request.parse_body(body, r#"{"acceptDataLoss": []}"#).await?;
+    let CommitRequest { accept_data_loss, revision } = request.parse_body(body, r#"{"acceptDataLoss": []}"#).await?;
     let lost: BTreeSet<Partition> = accept_data_loss.into_iter().map(Partition).collect();
-    request.execute(if lost.is_empty() { AdminCommand::Commit } else { AdminCommand::CommitWithLoss(lost) }).await
+    let command = if lost.is_empty() { AdminCommand::Commit } else { AdminCommand::CommitWithLoss(lost) };
+    request.execute_on_plan(command, revision).await
 }
 
 pub(super) async fn clear(request: AuthorizedRequest, body: Body) -> Result {
-    let EmptyRequest {} = request.parse_body(body, "{}").await?;
-    request.execute(AdminCommand::Clear).await
+    let PlanRequest { revision } = request.parse_body(body, "{}").await?;
+    request.execute_on_plan(AdminCommand::Clear, revision).await
 }
 
 pub(super) async fn cancel(request: AuthorizedRequest, body: Body) -> Result {
-    let EmptyRequest {} = request.parse_body(body, "{}").await?;
-    request.execute(AdminCommand::Cancel).await
+    let PlanRequest { revision } = request.parse_body(body, "{}").await?;
+    request.execute_on_plan(AdminCommand::Cancel, revision).await
 }
 
 pub(super) async fn finalize_upgrade(request: AuthorizedRequest, body: Body) -> Result {
@@ -168,11 +199,15 @@ impl AuthorizedRequest {
         }
     }
 
-    /// Submits a command, and writes it to the audit log.
     async fn execute(&self, command: AdminCommand) -> Result {
+        self.execute_on_plan(command, None).await
+    }
+
+    /// Submits a command unless the plan differs from `revision`, and writes it to the audit log.
+    async fn execute_on_plan(&self, command: AdminCommand, revision: Option<String>) -> Result {
         let view = self.state.view()?;
         let text = command_line(&command, &view);
-        let outcome = submit(&self.state, &view, command).await;
+        let outcome = submit(&self.state, &view, command, revision).await;
         self.requester.audit(&text, &outcome);
         outcome
     }
@@ -207,16 +242,43 @@ fn command_line(command: &AdminCommand, view: &View) -> String {
 }
 
 /// Sends a command to the membership task, and responds with the resulting plan.
-async fn submit(state: &AppState, view: &View, command: AdminCommand) -> Result {
+async fn submit(state: &AppState, view: &View, command: AdminCommand, revision: Option<String>) -> Result {
     let node = &state.node;
     if matches!(command, AdminCommand::Commit | AdminCommand::CommitWithLoss(_)) {
         check_capacity(node).await?;
+    }
+    if let Some(revision) = revision
+        && revision != revision_of(&*send_command(node, AdminCommand::Plan).await?)
+    {
+        return Err(ApiError::PlanChanged);
     }
     let plan = send_command(node, command).await?;
     let stats = collect_stats(node, view, |_| None).await;
     let cores = view.member(view.me).map_or(1, |member| member.cores.count);
     let rate = node.tunables.borrow().background_rate.min(MAX_TRANSFER_BYTES_PER_CORE_SECOND * u64::from(cores));
-    Ok(response::json(&estimate(&plan, view, &stats, rate)))
+    let revision = revision_of(&plan);
+    let leaving = leaving(&plan, &node.snapshot.borrow().members);
+    let plan = estimate(&plan, view, &stats, rate, leaving);
+    let is_switching = view.change.as_ref().is_some_and(|change| change.step == ChangeStep::Read);
+    let can_cancel = plan.pending.is_some() && plan.cancel_waits_for.is_none() && !is_switching;
+    Ok(response::json(&PlanResponse { explanation: PlanExplanation::of(&plan), plan, can_cancel, revision }))
+}
+
+/// Returns a hash of what committing, clearing or cancelling would do.
+fn revision_of(plan: &Plan) -> String {
+    let Plan { current, pending, staged, next_replication, loads, without_majority, lost, .. } = plan;
+    let text = format!("{:?}", (current, pending, staged, next_replication, loads, without_majority, lost));
+    hex::encode(&sha256(text.as_bytes())[..8])
+}
+
+/// Returns the names of the nodes that are not in the newest layout, but still count as having data.
+fn leaving(plan: &Plan, members: &MemberTable) -> Vec<String> {
+    let is_in_layout = |node| plan.loads.iter().any(|load| load.node == node && load.old_zone.is_some());
+    let with_data = members.iter().filter(|record| matches!(record.state, MemberState::Member | MemberState::Leaving));
+    let mut names: Vec<String> =
+        with_data.filter(|record| !is_in_layout(record.node)).map(|record| record.name.to_string()).collect();
+    names.sort_unstable();
+    names
 }
 
 async fn send_command(node: &NodeContext, command: AdminCommand) -> Result<Box<Plan>> {
@@ -243,7 +305,13 @@ const MAX_TRANSFER_BYTES_PER_CORE_SECOND: u64 = 128 * 1024 * 1024;
 const TRANSFER_OVERHEAD_MS: u64 = 500;
 
 /// Adds the estimated size and duration of the transfers, and warnings. `rate` is in bytes per second per node.
-fn estimate(plan: &Plan, view: &View, stats: &BTreeMap<NodeId, NodeStats>, rate: u64) -> ChangePlan {
+fn estimate(
+    plan: &Plan,
+    view: &View,
+    stats: &BTreeMap<NodeId, NodeStats>,
+    rate: u64,
+    leaving: Vec<String>,
+) -> ChangePlan {
     let mean = MeanPartitionSize::new(view, stats);
     let mut warnings = placement_warnings(plan);
     warnings.extend(partition_warning(plan, view));
@@ -285,6 +353,7 @@ fn estimate(plan: &Plan, view: &View, stats: &BTreeMap<NodeId, NodeStats>, rate:
         stored: plan.current.into(),
         pending: plan.pending.map(Into::into),
         cancel_waits_for: plan.cancel_waits_for.clone(),
+        leaving,
         staged,
         copies: plan.replication_factor,
         read_quorum: DefaultQuorum(plan.next_replication.r),

@@ -13,23 +13,32 @@ const SHORT_HEADLINE = 12
 const IDLE = 0.05
 
 const slowest = ({ times }) => Math.max(times.read?.[2] ?? 0, times.write?.[2] ?? 0) || null
-function successRate({ rates }) {
-  const all = rates.ok + rates.quorum + rates.overloaded + rates.error
-  return all ? rates.ok / all : null
-}
+const attempts = ({ rates }) => rates.ok + rates.quorum + rates.overloaded + rates.error
+const successRate = point => (attempts(point) ? point.rates.ok / attempts(point) : null)
 
-/** `value` reads the cluster's value, `index` selects a node's, and `window` is the number of points to average. */
+/**
+ * `value` reads the cluster's value, and `index` selects a node's. With `windowMs`, the points of that period are
+ * averaged, weighted by their requests.
+ */
 const VITALS = [
   {
     label: 'Requests',
     value: ({ rates }) => rates.reads + rates.writes,
     index: 0,
-    format: n => `${rate(n)}/s`,
+    format: n => (n == null ? '–' : `${rate(n)}/s`),
     tone: 'client',
     floor: 10,
   },
   { label: 'p99 latency', value: slowest, index: 1, format: millis, tone: 'request', floor: 1 },
-  { label: 'Success rate (1 min)', value: successRate, index: 2, window: 30, format: percent, tone: 'ok', floor: 1 },
+  {
+    label: 'Success rate (1 min)',
+    value: successRate,
+    index: 2,
+    windowMs: 60000,
+    format: percent,
+    tone: 'ok',
+    floor: 1,
+  },
 ]
 
 const dataSize = node => bytes(node.diskBytes == null ? null : node.diskBytes + node.walBytes)
@@ -80,7 +89,9 @@ export default function cluster() {
   const title = h('h1')
   const text = h('p', { className: 'why' })
   const steps = h('ol', { className: 'steps' })
-  const also = h('p', { className: 'also' })
+  const alsoTitles = h('summary')
+  const alsoList = h('ul')
+  const also = h('details', { className: 'also' }, alsoTitles, alsoList)
   const events = h('ol', { className: 'events', ariaLabel: 'Recent events' })
   const health = h(
     'section',
@@ -170,9 +181,23 @@ export default function cluster() {
     )
     const others = found.also.slice(0, MAX_OTHER_FINDINGS).map(other => other.title)
     if (found.also.length > others.length) others.push(`${found.also.length - others.length} more`)
-    setText(also, others.length ? `Also: ${others.join(' · ')}` : '')
+    also.hidden = !others.length
+    setText(alsoTitles, `Also: ${others.join(' · ')}`)
+    const details = ({ title, text, steps }) => h('li', {}, h('b', {}, title), `. ${text} ${steps[0].text}`)
+    renderList(alsoList, found.also, JSON.stringify, details)
     const event = ({ t, text }) => h('li', {}, h('time', {}, clock(t)), text)
     renderList(events, [...live.events].reverse(), ({ t, text }) => t + text, event)
+  }
+
+  function average({ value, windowMs }, history, now) {
+    let sum = 0
+    let total = 0
+    for (const point of history.filter(point => point.t > now - windowMs && value(point) != null)) {
+      const weight = selected ? point.nodes[selected][3] : attempts(point)
+      sum += weight * value(point)
+      total += weight
+    }
+    return total ? sum / total : null
   }
 
   function drawVitals({ live, history }) {
@@ -180,14 +205,9 @@ export default function cluster() {
     back.hidden = !selected
     for (const vital of vitals) {
       vital.line.update(history)
-      const values = history
-        .slice(-(vital.window ?? 1))
-        .map(vital.value)
-        .filter(value => value != null)
-      setText(
-        vital.number,
-        vital.format(values.length ? values.reduce((sum, value) => sum + value, 0) / values.length : null),
-      )
+      const latest = history.at(-1)
+      const number = vital.windowMs ? average(vital, history, live.at) : latest && vital.value(latest)
+      setText(vital.number, vital.format(number))
     }
     const members = live.cluster.nodes.filter(node => (!selected || node.name === selected) && node.state === 'member')
     const ages = members.map(node => node.inSyncAgeMs).filter(age => age != null)

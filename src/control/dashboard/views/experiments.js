@@ -1,6 +1,6 @@
 // The experiments view: runs load tests against the cluster, if the node allows it (`sloop dev` does).
 
-import { renderList, h, icon, setAttr, setText } from '../dom.js'
+import { renderList, h, problem, setAttr, setText } from '../dom.js'
 import { clock, count, millis, plural, rate } from '../format.js'
 
 const PATH = '/admin/experiments'
@@ -29,9 +29,10 @@ export default function experiments({ request }) {
     { id: 'kind' },
     Object.entries(WORKLOADS).map(([value, text]) => h('option', { value }, text)),
   )
-  const speed = h('input', { id: 'speed', type: 'number', min: 1, max: 20000, value: 500 })
-  const seconds = h('input', { id: 'seconds', type: 'number', min: 5, max: 600, value: 60 })
-  const problem = h('p', { className: 'problem', role: 'alert' })
+  const speed = h('input', { id: 'speed', type: 'number', required: true, min: 1, max: 20000, value: 500 })
+  const seconds = h('input', { id: 'seconds', type: 'number', required: true, min: 5, max: 600, value: 60 })
+  const rejection = h('div', { role: 'alert' })
+  const unknown = h('div')
   const list = h('ul', { className: 'runs' })
   const none = h(
     'p',
@@ -39,12 +40,14 @@ export default function experiments({ request }) {
     'No runs yet. Start a load test and watch the Cluster view. If you kill a node, requests should still succeed.',
   )
 
+  /** Sends a command, or polls if there are no `options`. The error of a command stays until the next one. */
   async function call(options, path = PATH) {
+    const status = options ? rejection : unknown
     try {
       draw(await request(path, options))
-      setText(problem, '')
+      status.replaceChildren()
     } catch (error) {
-      problem.replaceChildren(icon('bad'), error.message)
+      status.replaceChildren(problem(error.message))
     }
   }
   function start(event) {
@@ -117,6 +120,6 @@ export default function experiments({ request }) {
   }
 
   const title = h('h1', {}, 'Experiments')
-  const panel = h('section', { className: 'panel' }, h('h2', {}, 'Run a load test'), form, jobs, problem)
+  const panel = h('section', { className: 'panel' }, h('h2', {}, 'Run a load test'), form, jobs, rejection, unknown)
   return { root: h('div', { className: 'page' }, title, panel, list, none), update: () => call() }
 }

@@ -2,7 +2,7 @@
 
 import { chart } from '../chart.js'
 import { renderList, h, setText } from '../dom.js'
-import { bytes, millis, percent, rate } from '../format.js'
+import { bytes, escapeKey, millis, percent, rate } from '../format.js'
 import * as queries from '../queries.js'
 
 const perSecond = n => `${rate(n)}/s`
@@ -120,7 +120,7 @@ function hotKeys(request) {
     const fill = ({ cells }, hot) => {
       setText(cells[0], percent(Math.min(1, hot.requestsPerSecond / requestsPerSecond)))
       setText(cells[1], perSecond(hot.requestsPerSecond))
-      setText(cells[2], hot.key ?? 'Hidden (no read permission)')
+      setText(cells[2], hot.keyBase64 ? escapeKey(atob(hot.keyBase64)) : 'Hidden (no read permission)')
     }
     renderList(rows, hotKeys, hot => hotKeys.indexOf(hot), create, fill)
   }

@@ -1,31 +1,10 @@
 // The topology view. Changes are staged, shown with their cost, and committed together, through the same API as
-// `sloop cluster`.
+// `sloop cluster`. The node explains the plan, and rejects a command if the plan has changed since it was shown.
 
-import { renderList, h, icon, setAttr, setText } from '../dom.js'
-import { bytes, count, names, percent, plural, duration } from '../format.js'
+import { renderList, h, icon, problem, setAttr, setText } from '../dom.js'
+import { bytes, clock, count, describeError, percent, plural, quoteCommands, duration } from '../format.js'
 
-/** Estimates the remaining time of the transfers from their mean size and the current throughput. */
-function timeLeft(nodes) {
-  const times = nodes
-    .filter(node => node.transfersLeft && node.transfersRate && node.transfers > node.transfersLeft)
-    .map(node => {
-      const bytesEach = node.transfersBytes / (node.transfers - node.transfersLeft)
-      return ((node.transfersLeft * bytesEach) / node.transfersRate) * 1000
-    })
-  return times.length ? `, ${duration(Math.max(...times))} remaining` : ''
-}
-
-const DESCRIPTIONS = {
-  join: item => `Add ${item.node}`,
-  leave: item => `Decommission ${item.node}`,
-  remove: item => `Remove ${item.node} and re-replicate its data`,
-  replace: item => `Replace ${item.node}${item.to ? ` with ${item.to}` : ''}`,
-  weight: item => `Change the weight of ${item.node} from ${item.from} to ${item.to}`,
-  zone: item => `Move ${item.node} to zone ${item.to || '(none)'}`,
-  replicas: item =>
-    item.from === item.to ? 'Change the quorums' : `Change the replication factor from ${item.from} to ${item.to}`,
-}
-const describe = item => DESCRIPTIONS[item.change](item)
+const timeLeft = ({ estimatedLeftMs }) => (estimatedLeftMs ? `, about ${duration(estimatedLeftMs)} left` : '')
 
 const ACTIONS = {
   leave: 'Leave (decommission)',
@@ -43,91 +22,118 @@ const STEPS = {
 }
 const NAMES = Object.keys(STEPS)
 
-function summary(plan, change, nodes) {
-  if (change) {
-    const all = change.nodes.reduce((sum, node) => sum + node.transfers, 0)
-    const left = change.nodes.reduce((sum, node) => sum + node.left, 0)
-    const done = all ? `${percent(1 - left / all)} of the data transferred${timeLeft(nodes)}. ` : ''
-    return `${done}The cluster remains available, and you can safely close this page.`
-  }
-  if (!plan.staged.length)
-    return 'Start a node with --join, or stage a change below. Changes take effect only when you commit them.'
-  return plan.rejection ? 'This plan cannot be committed.' : `${cost(plan)} The cluster remains available.`
+function heading({ pending, leaving, staged, explanation }) {
+  if (pending) return explanation.cancellation ? 'Cancelling the layout change' : 'Layout change in progress'
+  if (leaving.length) return `${plural(leaving.length, 'node is', 'nodes are')} still leaving`
+  return staged.length ? `${plural(staged.length, 'change')} staged` : 'No staged changes'
 }
 
-function cost(plan) {
-  if (!plan.estimatedBytes) return 'No data needs to be transferred.'
-  return `Transferring about ${bytes(plan.estimatedBytes)} will take at least ${duration(plan.estimatedMs)}.`
+function summary({ stored, pending, staged, explanation }, change) {
+  if (explanation.cancellation) return describeError(explanation.cancellation)
+  if (pending) return `From layout ${stored.number} to ${pending.number}${change ? timeLeft(change) : ''}.`
+  const advice = staged.length ? '' : ' Start a node with --join, or stage a change below.'
+  return `Layout ${stored.number} is active.${advice} Changes take effect only when you commit them.`
 }
 
-/** Describes the nodes that are down, if there are any. */
-function describeOutage(nodes) {
-  const down = nodes.filter(node => node.liveness === 'down').map(node => node.name)
-  if (!down.length) return ''
-  const [verb, them] = down.length === 1 ? ['is', 'it'] : ['are', 'them']
-  return `${names(down)} ${verb} down. Restart, remove or replace ${them} before you make other changes.`
+function cost({ estimatedBytes, estimatedMs, copies }) {
+  const estimate = `About ${bytes(estimatedBytes)} to copy, in ${duration(estimatedMs)} or more.`
+  const transfer = estimatedBytes === null ? 'The amount of data to copy is unknown.' : estimate
+  return `${transfer} Every key will have ${plural(copies, 'replica')}.`
+}
+
+const notice = (level, text) => h('li', { 'data-level': level }, icon(level), quoteCommands(text))
+
+/** Creates the elements that describe the staged changes, for the page and for the confirmation. */
+function review(plan) {
+  const { changes, consequences, warnings, isQueued } = plan.explanation
+  if (!changes.length) return []
+  const item = (text, i) => h('li', {}, text, plan.staged[i].isCommitted ? ' (committed)' : '')
+  const notices = [...consequences, ...warnings].map(text => notice('warn', text))
+  return [
+    h('ul', { className: 'staged' }, changes.map(item)),
+    h('p', { className: 'cost' }, cost(plan), isQueued ? ' This follows the change in progress by itself.' : ''),
+    h('ul', { className: 'notices' }, notices),
+    plan.rejection && !isQueued ? problem(`Cannot commit yet: ${plan.rejection}`) : '',
+  ]
 }
 
 export default function topology({ request, refresh }) {
   let state = null
-  let drawing = null
+  /** The plan on the screen. */
+  let shown = null
+  /** The poll in flight. A command drops it, because its response may be older than the command's. */
+  let polling = null
+  let drawn = null
   let preselected = null
   const title = h('h2')
   const text = h('p')
-  const staged = h('ul', { className: 'staged' })
-  const outage = h('p', { className: 'problem outage' })
-  const rejection = h('p', { className: 'problem' })
-  const error = h('p', { className: 'problem', role: 'alert' })
-  const showError = (element, message) => element.replaceChildren(...(message ? [icon('bad'), message] : []))
+  const departures = h('ul', { className: 'notices departures' })
+  const staged = h('div', { className: 'review' })
+  const outage = h('ul', { className: 'notices outage' })
+  const unknown = h('div', { role: 'alert' })
+  const planOutcome = h('div', { className: 'outcome', role: 'status' })
+  const formOutcome = h('div', { className: 'outcome', role: 'status' })
 
-  async function submit(name, body = {}) {
-    showError(error, '')
+  /** Sends a command. Its outcome stays in `status` until the next one. `describe` gets the resulting plan. */
+  async function submit(name, body, status, describe) {
+    planOutcome.replaceChildren()
+    formOutcome.replaceChildren()
+    setText(status, 'Sending …')
     try {
-      await request(`/admin/cluster/${name}`, { method: 'POST', body: JSON.stringify(body) })
-    } catch (failed) {
-      showError(error, failed.message)
+      const plan = await request(`/admin/cluster/${name}`, { method: 'POST', body: JSON.stringify(body) })
+      setText(status, `${clock(Date.now())} ${describe(plan)}`)
+    } catch (error) {
+      status.replaceChildren(problem(error.message))
     }
-    await refresh()
-    await draw()
+    polling = null
+    poll()
+    refresh()
   }
 
-  const confirmation = h('p')
-  const decide = event => {
-    if (event.submitter.value) submit('commit')
+  /** Asks before it sends a command for the plan that is on the screen now. */
+  function confirm(name, question, details, label, outcome) {
+    const { revision } = shown
+    const decide = event => event.submitter.value && submit(name, { revision }, planOutcome, () => outcome)
+    const choices = [h('button', {}, 'Back'), h('button', { className: 'primary', value: 'yes' }, label)]
+    const buttons = h('div', { className: 'buttons' }, choices)
+    const form = h('form', { method: 'dialog', onsubmit: decide }, h('h2', {}, question), details, buttons)
+    const dialog = h('dialog', { onclose: () => dialog.remove() }, form)
+    root.append(dialog)
+    dialog.showModal()
   }
-  const confirm = h(
-    'dialog',
-    {},
-    h(
-      'form',
-      { method: 'dialog', onsubmit: decide },
-      h('h2', {}, 'Commit the staged changes?'),
-      confirmation,
-      h(
-        'div',
-        { className: 'buttons' },
-        h('button', {}, 'Cancel'),
-        h('button', { className: 'primary', value: 'yes' }, 'Commit'),
-      ),
-    ),
-  )
-  const commit = h('button', { type: 'button', className: 'primary', onclick: () => confirm.showModal() }, 'Commit')
-  const clear = h('button', { type: 'button', onclick: () => submit('clear') }, 'Discard')
+
+  function confirmCommit() {
+    const note = h('p', {}, 'You can cancel until all transfers have finished. That undoes no removal or replacement.')
+    confirm('commit', 'Commit the staged changes?', [...review(shown), note], 'Commit', 'Committed.')
+  }
+  function confirmCancel() {
+    const note = h('p', {}, 'Once all members agree, the change stops, and the copies that it has made are deleted.')
+    confirm('cancel', 'Cancel the layout change?', note, 'Cancel the change', 'Asked all members to cancel the change.')
+  }
+  function discard() {
+    submit('clear', { revision: shown.revision }, planOutcome, ({ explanation: { changes } }) =>
+      changes.length ? `Discarded all that can be. Still staged: ${changes.join('; ')}.` : 'Discarded all changes.',
+    )
+  }
+  const commit = h('button', { type: 'button', className: 'primary', onclick: confirmCommit }, 'Commit')
+  const clear = h('button', { type: 'button', onclick: discard }, 'Discard')
+  const cancel = h('button', { type: 'button', onclick: confirmCancel }, 'Cancel the change')
   const steps = h(
     'ol',
     { className: 'change-steps' },
     NAMES.map(step => h('li', { 'data-step': step }, STEPS[step])),
   )
   const now = h(
-    'section',
-    { className: 'panel' },
+    'fieldset',
+    { className: 'panel now', hidden: true },
     title,
     text,
-    outage,
     steps,
+    departures,
+    outage,
     staged,
-    rejection,
-    h('div', { className: 'buttons' }, commit, clear),
+    h('div', { className: 'buttons' }, commit, clear, cancel),
+    planOutcome,
   )
 
   const node = h('select', { id: 'who' })
@@ -136,15 +142,16 @@ export default function topology({ request, refresh }) {
     { id: 'what', onchange: updateForm },
     Object.entries(ACTIONS).map(([value, text]) => h('option', { value }, text)),
   )
-  const value = h('input', { id: 'value', size: 8, required: true })
+  const value = h('input', { id: 'value', size: 8 })
   function updateForm() {
     const needsValue = action.value === 'weight' || action.value === 'zone'
     Object.assign(value, { hidden: !needsValue, disabled: !needsValue, placeholder: action.value })
   }
   function stage(event) {
     event.preventDefault()
-    const more = { weight: { weight: +value.value }, zone: { zone: value.value } }[action.value]
-    submit(action.value, { node: node.value, ...more })
+    const weight = /^\s*\d+\s*$/.test(value.value) ? +value.value : value.value
+    const more = { weight: { weight }, zone: { zone: value.value.trim() } }[action.value]
+    submit(action.value, { node: node.value, ...more }, formOutcome, () => 'Done. Review the plan above.')
   }
   const form = h(
     'form',
@@ -187,9 +194,9 @@ export default function topology({ request, refresh }) {
     after.value = load.after
     before.hidden = load.before === load.after
     const moving = change?.nodes.find(other => other.name === load.name)
-    const member = state.live.cluster.nodes.filter(other => other.name === load.name)
-    const liveness = member[0]?.liveness ?? 'up'
-    setText(row.querySelector('small'), liveness === 'up' ? '' : ` ${liveness}`)
+    const liveness = state.live.cluster.nodes.find(other => other.name === load.name)?.liveness ?? 'up'
+    const notes = [liveness !== 'up' && liveness, shown.leaving.includes(load.name) && 'leaving'].filter(Boolean)
+    setText(row.querySelector('small'), notes.length ? ` ${notes.join(', ')}` : '')
     const [, , partitions, toCopy, time] = row.children
     setText(
       partitions,
@@ -200,7 +207,8 @@ export default function topology({ request, refresh }) {
         toCopy,
         moving.transfers ? `${percent(1 - moving.left / moving.transfers)} of ${count(moving.transfers)}` : '–',
       )
-      setText(time, moving.isWaitedFor ? `in progress${timeLeft(member)}` : 'done')
+      const progress = moving.isWaitedFor ? `in progress${timeLeft(moving)}` : 'waits for the others'
+      setText(time, moving.lacksSpace ? 'paused: its disk is nearly full' : progress)
     } else {
       setText(toCopy, load.gains ? bytes(load.estimatedBytes) : '–')
       setText(time, load.gains ? duration(load.estimatedMs) : '–')
@@ -216,7 +224,9 @@ export default function topology({ request, refresh }) {
   }
 
   function drawPlan(plan, change) {
-    const { nodes } = state.live.cluster
+    const { nodes, health } = state.live.cluster
+    if (JSON.stringify(plan) !== JSON.stringify(shown)) staged.replaceChildren(...review(plan))
+    shown = plan
     renderList(
       node,
       nodes,
@@ -226,57 +236,51 @@ export default function topology({ request, refresh }) {
     )
     if (preselected && nodes.some(item => item.name === preselected)) node.value = preselected
     preselected = null
-    showError(outage, describeOutage(nodes))
+    const down = health.findings.filter(({ name }) => name === 'node_down')
+    const outages = down.map(({ summary, cause }) => `${summary}. ${cause}`)
+    renderList(outage, outages, String, text => notice('bad', text))
+    renderList(departures, plan.explanation.departures, String, text => notice('warn', text))
     drawSteps(change)
-    const count = plan.staged.length
-    setText(
-      title,
-      change ? 'Layout change in progress' : count ? `${plural(count, 'change')} staged` : 'No staged changes',
-    )
-    setText(text, summary(plan, change, nodes))
-    renderList(staged, plan.staged, JSON.stringify, item => h('li', {}, describe(item)))
-    const reason = count > 0 && plan.rejection
-    showError(rejection, reason)
-    commit.hidden = clear.hidden = !count
-    commit.disabled = !!reason
-    setText(confirmation, `${plan.staged.map(describe).join('; ')}. ${cost(plan)} This cannot be cancelled.`)
+    setText(title, heading(plan))
+    setText(text, summary(plan, change))
+    commit.hidden = clear.hidden = !plan.staged.length || plan.explanation.isQueued
+    commit.disabled = !!plan.rejection
+    cancel.hidden = !plan.canCancel
+    const leaving = plan.leaving.map(name => ({ name, before: 0, after: 0 }))
     const max = Math.max(...plan.nodes.map(load => Math.max(load.before, load.after)), 1)
     renderList(
       rows,
-      plan.nodes,
+      [...plan.nodes, ...leaving],
       load => load.name,
       row,
       (row, load) => drawRow(row, load, max, change),
     )
   }
 
-  async function fetchAndDraw() {
-    try {
-      const [plan, { change }] = await Promise.all([
-        request('/admin/cluster/plan'),
-        request('/admin/cluster/transfers'),
-      ])
-      drawPlan(plan, change)
-    } catch (failed) {
-      showError(error, failed.message)
-    }
-    drawing = null
+  async function fetchAndDraw(responses) {
+    const { value, reason } = (await Promise.allSettled([responses]))[0]
+    if (polling !== responses) return
+    polling = null
+    if (value) drawPlan(value[0], value[1].change)
+    unknown.replaceChildren(reason ? problem(`the plan cannot be read: ${reason.message}`) : '')
+    root.classList.toggle('old', !!reason)
+    now.disabled = !!reason
+    now.hidden = table.hidden = !shown
   }
-  const draw = () => (drawing ??= fetchAndDraw())
 
+  function poll() {
+    if (polling) return drawn
+    polling = Promise.all(['plan', 'transfers'].map(name => request(`/admin/cluster/${name}`, { timeout: 5000 })))
+    return (drawn = fetchAndDraw(polling))
+  }
+
+  const stager = h('section', { className: 'panel' }, h('h2', {}, 'Stage a change'), form, formOutcome)
+  const root = h('div', { className: 'page' }, h('h1', {}, 'Topology'), unknown, now, table, stager)
   return {
-    root: h(
-      'div',
-      { className: 'page' },
-      h('h1', {}, 'Topology'),
-      now,
-      table,
-      h('section', { className: 'panel' }, h('h2', {}, 'Stage a change'), form, error),
-      confirm,
-    ),
+    root,
     update(next) {
       state = next
-      return draw()
+      return poll()
     },
     /** Preselects the replacement of the node that the URL names. */
     open(name) {

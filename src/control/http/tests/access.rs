@@ -39,7 +39,7 @@ async fn prefix_token_is_denied_everywhere_else() {
         if path == "/batch/get" {
             continue;
         }
-        let path = path.replace("{*key}", "k");
+        let path = path.replace("{*key}", "k").replace("/contents", "/contents?hex=6b");
         for method in [Method::GET, Method::PUT, Method::POST, Method::DELETE] {
             let is_edit = method == Method::POST && path.starts_with("/kv/");
             let (path, body) = if is_edit { (format!("{path}?add=1"), "") } else { (path.clone(), "{}") };

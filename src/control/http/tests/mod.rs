@@ -27,6 +27,7 @@ mod access;
 mod batch;
 mod changes;
 mod cluster;
+mod contents;
 mod dashboard;
 mod edits;
 mod fields;

@@ -124,7 +124,7 @@ async fn document_matches_the_routes() {
     let mut served = BTreeMap::new();
     for (path, ..) in routes() {
         // These routes only exist to report a missing key.
-        if path.ends_with('/') && !["/kv/", "/admin/ring/"].contains(&path) {
+        if path.ends_with('/') && !["/kv/", "/admin/ring/", "/admin/copies/"].contains(&path) {
             assert!(routes().iter().any(|(other, ..)| *other == format!("{path}{{*key}}")), "{path}");
             continue;
         }
@@ -179,6 +179,11 @@ async fn responses_conform_to_the_document() {
     assert_conforms("/kv/{key}", "put", &server.put("/kv/k", &json!({"valueBase64": "*"})).await);
     for path in get_paths(&document) {
         assert_conforms(&path, "get", &server.get(&path.replace("{key}", "k")).await);
+    }
+    for path in ["/admin/contents", "/admin/copies/"] {
+        let response = server.get(&format!("{path}?hex=6b")).await;
+        assert_eq!(response.status, StatusCode::OK, "{path}");
+        assert_conforms(path, "get", &response);
     }
     let raw = server.send(Method::GET, "/kv/k", &[("accept", "application/octet-stream")], "").await;
     assert_conforms("/kv/{key}", "get", &raw);

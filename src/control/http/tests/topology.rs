@@ -102,6 +102,27 @@ async fn commands_reach_membership_unchanged() {
 }
 
 #[tokio::test]
+async fn command_with_a_revision_applies_only_to_that_plan() {
+    let (sender, received) = flume::unbounded();
+    let server = TestServer::with_membership(None, move |command| {
+        if command != AdminCommand::Plan {
+            sender.send(command).unwrap();
+        }
+        Ok(Box::new(plan()))
+    })
+    .await;
+    let other = TestServer::with_membership(None, |_| Ok(Box::new(Plan { without_majority: 1, ..plan() }))).await;
+    let shown =
+        async |server: &TestServer| json!({"revision": server.get("/admin/cluster/plan").await.json()["revision"]});
+    for path in ["/admin/cluster/commit", "/admin/cluster/clear", "/admin/cluster/cancel"] {
+        server.post(path, &shown(&other).await).await.assert_error(StatusCode::CONFLICT, "the plan has changed");
+        assert!(received.is_empty(), "{path}");
+        assert_eq!(server.post(path, &shown(&server).await).await.status, StatusCode::OK);
+        assert!(received.try_recv().is_ok(), "{path}");
+    }
+}
+
+#[tokio::test]
 async fn rejected_commands_return_status_and_reason() {
     let server = TestServer::with_membership(None, |command| {
         Err(match command {
@@ -122,7 +143,7 @@ async fn rejected_commands_return_status_and_reason() {
         ("leave", &json!({}), StatusCode::BAD_REQUEST, "{\"node\": \"..\"}"),
         ("leave", &json!({"node": "node-a", "yes": true}), StatusCode::BAD_REQUEST, "yes"),
         ("leave", &json!(["node-a"]), StatusCode::BAD_REQUEST, "not a JSON object"),
-        ("weight", &weight(-1), StatusCode::BAD_REQUEST, "-1"),
+        ("weight", &weight(-1), StatusCode::BAD_REQUEST, "an integer from 1 to"),
         ("commit", &node, StatusCode::BAD_REQUEST, "node"),
     ] {
         let response = server.post(&format!("/admin/cluster/{path}"), body).await;

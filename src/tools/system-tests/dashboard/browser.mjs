@@ -85,6 +85,7 @@ export async function openPage(browser, url, options = {}) {
     viewport: { width, height },
     deviceScaleFactor: isPhone ? 2 : 1,
     isMobile: isPhone,
+    ignoreHTTPSErrors: true,
     colorScheme: theme,
     reducedMotion: reducedMotion ? 'reduce' : 'no-preference',
   })
@@ -139,6 +140,14 @@ class Page {
       await this.evaluate(`$('#${id}').value = '${value}'; $('#${id}').dispatchEvent(new Event('change'))`)
     }
     await this.evaluate(`$('${form}').requestSubmit()`)
+  }
+
+  /** Looks up a key in the Keys view, and waits for the result. */
+  async lookUp(name) {
+    await this.tab.fill('#key', name)
+    const isRead = request => request.url().includes('/admin/contents')
+    await Promise.all([this.tab.waitForRequest(isRead), this.tab.press('#key', 'Enter')])
+    await this.until("$('.found [aria-busy=false]')")
   }
 
   /** Returns all errors so far, and the accessibility problems of the current page. */

@@ -6,7 +6,6 @@ import { spawn } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
 import { once } from 'node:events'
 import { mkdtempSync, rmSync } from 'node:fs'
-import { createServer, request } from 'node:http'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { createInterface } from 'node:readline'
@@ -14,6 +13,7 @@ import { after, before, test } from 'node:test'
 
 import { launchBrowser, openPage } from './browser.mjs'
 import { startMockServer } from './mock_server.mjs'
+import { startNginx } from './nginx.mjs'
 
 const SLOOP = process.env.SLOOP ?? 'target/debug/sloop'
 const PORT = +(process.env.SLOOP_PORT ?? 24600)
@@ -76,6 +76,11 @@ async function write(node, key, value, ttl) {
 
 const read = async key => (await fetch(`${http(1)}/kv/${key}`)).json()
 
+async function lookUpUntil(key, title) {
+  do await page.lookUp(key)
+  while ((await page.tab.innerText('.answer h2')) !== title)
+}
+
 test('a new cluster is healthy', SLOW, async () => {
   await page.until(headline('Healthy'))
   await page.until("$('.nodes tbody').children.length === 3")
@@ -96,7 +101,8 @@ test('the mock server uses only fields of the real API', SLOW, async () => {
   const { server, url } = await startMockServer()
   await write(1, 'cart:17', 'apple')
   // Skip the history, whose keys depend on what has happened so far.
-  for (const path of ['live?since=9999999999999', 'layout', 'copies/cart:17', 'cluster/plan', 'cluster/transfers']) {
+  const key = ['copies/cart:17', `contents?hex=${Buffer.from('cart:17').toString('hex')}`]
+  for (const path of ['live?since=9999999999999', 'layout', ...key, 'cluster/plan', 'cluster/transfers']) {
     const [document, real] = await Promise.all(
       [url, http(1)].map(async node => (await fetch(`${node}/admin/${path}`)).json()),
     )
@@ -143,7 +149,7 @@ test('resolving siblings keeps the expiry', SLOW, async () => {
   for (const [key, survivor, resolve] of resolutions) {
     const written = [await write(1, key, `${key}-early`, '1h'), await write(2, key, `${key}-late`, '2h')]
     await page.submit('.lookup', { key })
-    await page.until(`$('.answer h2')?.textContent === '2 siblings' && $('.versions').innerText.includes('${key}')`)
+    await page.until(`$('.answer h2')?.textContent === '2 siblings' && $('.values').innerText.includes('${key}')`)
     await resolve()
     await page.until("$('.answer h2')?.textContent === 'One value'")
     const expiries = (await read(key)).siblings.map(sibling => sibling.expiresAtMillis)
@@ -151,22 +157,24 @@ test('resolving siblings keeps the expiry', SLOW, async () => {
   }
 })
 
-test('an expired value is shown as expired', SLOW, async () => {
-  await write(1, 'session', 'ann', '1s')
-  await page.until(
-    "($('#key').value = 'session', $('.lookup').requestSubmit(), $('.answer h2')?.textContent === 'Expired')",
-  )
-  assert.match(await page.evaluate("$('.versions').innerText"), /expired/)
+test('the copies of an expired value are shown as expired', SLOW, async () => {
+  for (const key of ['session', '=session']) {
+    await fetch(`${http(1)}/kv/${key}`, { method: 'PUT', headers: { 'X-Sloop-Ttl': '1s' }, body: 'ann' })
+    await lookUpUntil(key, 'Not found')
+    assert.match(await page.tab.innerText('.copies table'), /expired/)
+  }
 })
 
 test('fields are shown with the TTL of their key', SLOW, async () => {
   const body = JSON.stringify({ set: { apples: '2' }, add: { changes: 1 } })
-  for (const [ttl, title] of Object.entries({ '1h': '2 fields', '1s': 'Expired' })) {
+  for (const [ttl, title, expiry] of [
+    ['1h', '2 fields', 'expires'],
+    ['1s', 'Not found', 'expired'],
+  ]) {
     await fetch(`${http(1)}/kv/basket`, { method: 'PATCH', headers: { 'X-Sloop-Ttl': ttl }, body })
-    await page.until(
-      `($('#key').value = 'basket', $('.lookup').requestSubmit(), $('.answer h2')?.textContent === '${title}')`,
-    )
-    assert.match(await page.evaluate("$('.versions').innerText"), /TTL of the key/)
+    await lookUpUntil('basket', title)
+    assert.match(await page.tab.innerText('.copies tr:has-text("TTL of the fields")'), new RegExp(expiry))
+    assert.doesNotMatch(await page.tab.innerText('.copies table'), /deleted|cleared/)
   }
 })
 
@@ -179,29 +187,13 @@ test('a binary key is listed and opened', SLOW, async () => {
   await page.until("/binary key/.test($('.versions')?.innerText)")
 })
 
-/** Starts a proxy that serves n1 under /sloop. It buffers responses and replaces `Host`, as nginx does by default. */
-async function startProxy() {
-  const proxy = createServer((incoming, outgoing) => {
-    const [, path] = incoming.url.match(/^\/sloop(?:\/|$)(.*)/) ?? []
-    if (path === undefined) return outgoing.writeHead(404).end()
-    const { host, ...headers } = incoming.headers
-    const forwarded = request(`${http(1)}/${path}`, { method: incoming.method, headers }, async response => {
-      const body = Buffer.concat(await response.toArray())
-      outgoing.writeHead(response.statusCode, response.headers).end(body)
-    })
-    incoming.pipe(forwarded)
-  })
-  await once(proxy.listen(0, '127.0.0.1'), 'listening')
-  return proxy
-}
-
-test('the dashboard reads and writes behind a proxy with a path prefix', SLOW, async context => {
-  const proxy = await startProxy()
-  context.after(() => proxy.close().closeAllConnections())
+test('the dashboard reads and writes behind nginx, without a token', SLOW, async context => {
+  const nginx = await startNginx(directory, PORT + 90, http(1))
+  context.after(nginx.stop)
   for (const [key, prefix] of Object.entries({ slash: '/sloop/', bare: '/sloop' })) {
     await write(1, key, 'apple')
     await write(2, key, 'pear')
-    const proxied = await openPage(browser, `http://127.0.0.1:${proxy.address().port}${prefix}#keys/${key}`)
+    const proxied = await openPage(browser, `${nginx.origin}${prefix}#keys/${key}`)
     await proxied.until("$('main > :not([hidden])') && $('.answer h2')?.textContent === '2 siblings'")
     await proxied.click('Keep this', '.versions tr', 'apple')
     await proxied.until("$('.answer h2')?.textContent === 'One value'")
@@ -214,7 +206,7 @@ test('a change can be staged and discarded', SLOW, async () => {
   await page.tab.keyboard.press('4')
   await page.until("$('.plan tbody tr')")
   await page.submit('.stage', { what: 'weight', value: 2 })
-  await page.until("$('.staged li')?.textContent === 'Change the weight of n1 from 1 to 2'")
+  await page.until("$('.staged li')?.textContent === 'n1 gets weight 2 instead of 1'")
   await page.click('Discard')
   await page.until("!$('.staged li')")
 })
@@ -228,13 +220,32 @@ test('an experiment puts a load on the cluster', SLOW, async () => {
 })
 
 test('a node that joins gets its share', SLOW, async () => {
+  // The results of the lookups above have moved the page on request.
+  await page.evaluate('shifts.worst = 0')
   await page.tab.keyboard.press('1')
   const addresses = ['--listen', `127.0.0.1:${PORT + 30}`, '--http', `127.0.0.1:${PORT + 31}`]
   const rest = ['--join', `127.0.0.1:${PORT}`, '--auto-join', '--cores', '1', '--no-pin', '--memory', '128MiB']
   run('serve', '--name', 'n4', '--data-dir', join(directory, 'n4'), ...addresses, ...rest)
   await page.until("/n4 joined/.test($('.events')?.textContent)")
   await page.until(`${headline('Healthy')} && $('.why').textContent.startsWith('4 nodes are up')`, 90000)
+  assert.doesNotMatch(await page.tab.textContent('.events'), /came back/)
   assert.deepEqual(await page.problems(), [])
+})
+
+test('a decommission looks finished only when the node has left', SLOW, async () => {
+  await page.tab.keyboard.press('4')
+  await page.until("$('#who [value=n4]')")
+  await page.submit('.stage', { who: 'n4', what: 'leave' })
+  await page.click('Commit')
+  await page.click('Commit', 'dialog')
+  await page.until("/^n4 is leaving.*keep it running/.test($('.departures').textContent)")
+  await page.until("!$('.departures li')", 90000)
+  const { nodes } = await (await fetch(`${http(1)}/admin/cluster`)).json()
+  assert.deepEqual(
+    nodes.map(node => node.name),
+    ['n1', 'n2', 'n3'],
+  )
+  await page.tab.keyboard.press('1')
 })
 
 test('a node that is killed is down within 20 seconds', SLOW, async () => {

@@ -71,6 +71,7 @@ export function cluster({ nodes = 3, zones = 1, load = 700 } = {}) {
     findings: [],
     staged: [],
     rejection: null,
+    leaving: [],
     events: [],
     experiments: [],
     activity: Object.fromEntries(all.map(({ name }, i) => [name, activity(load / nodes, i)])),
@@ -85,6 +86,7 @@ export function cluster({ nodes = 3, zones = 1, load = 700 } = {}) {
 }
 
 const version = (text, by, nodes, more = {}) => ({
+  kind: 'value',
   dot: `1a97da50da7e7e4a:${by}`,
   by: `n${by}`,
   lwwMillis: Date.now() - 90000 * by,
@@ -186,6 +188,13 @@ export const STATES = {
     state.rejection = '2 nodes would be left, but the replication factor is 3: add nodes first'
     return state
   },
+  /** The layout has changed, but n4 has yet to hand over its data. */
+  leaving() {
+    const state = cluster({ nodes: 4 })
+    state.nodes[3].state = 'leaving'
+    report(state, 'node_leaving', 'info', 'n4', 'is leaving')
+    return Object.assign(state, { leaving: ['n4'] })
+  },
   failing() {
     const state = cluster()
     Object.assign(state.rates, { ok: 640, quorum: 12, overloaded: 40, error: 3 })
@@ -231,7 +240,7 @@ export const STATES = {
   deleted() {
     const state = cluster()
     state.versions = [
-      version('', 2, state.nodes, { tombstone: true, valueBase64: null, valueBytes: null, on: ['n1', 'n2'] }),
+      version('', 2, state.nodes, { kind: 'deleted', valueBase64: null, valueBytes: null, on: ['n1', 'n2'] }),
     ]
     return state
   },
@@ -290,7 +299,7 @@ function dataPoint(state, t) {
   const times = Object.entries(state.times).map(([name, all]) => [name, all.map(time => time * wave)])
   const nodes = Object.entries(state.activity).map(([name, now]) => [
     name,
-    [now.requests * wave, now.p99 * wave, now.requests ? 1 : null],
+    [now.requests * wave, now.p99 * wave, now.requests ? 1 : null, now.requests * 2],
   ])
   return { t, rates: Object.fromEntries(scaled), times: Object.fromEntries(times), nodes: Object.fromEntries(nodes) }
 }
@@ -346,9 +355,19 @@ function plan(state) {
     const gains = Math.max(0, after - before)
     return { name, before, after, gains, estimatedBytes: gains * 9e6, estimatedMs: gains * 140 }
   }
-  const nodes = state.nodes.map(load)
+  const nodes = state.nodes.filter(({ name }) => !state.leaving.includes(name)).map(load)
   const estimated = { estimatedBytes: moves ? 768 * 9e6 : 0, estimatedMs: moves ? 768 * 140 : 0 }
-  return { staged: state.staged, rejection: state.rejection, nodes, copies: 3, ...estimated }
+  const explanation = {
+    changes: state.staged.map(({ node, change }) => `${node}: ${change}`),
+    warnings: ['This sentence names a likely mistake, and a command such as `sloop cluster zone`.'],
+    consequences: [],
+    departures: state.leaving.map(name => `${name} is leaving: keep it running.`),
+    cancellation: null,
+    isQueued: false,
+  }
+  const { staged, rejection, leaving, change } = state
+  const layouts = { stored: { number: 2 }, pending: change?.to ?? null, canCancel: !!change, revision: '1' }
+  return { ...layouts, staged, rejection, leaving, explanation, nodes, copies: 3, ...estimated }
 }
 
 function transfers({ change, nodes }) {
@@ -360,6 +379,19 @@ function transfers({ change, nodes }) {
   })
   return { change: change && { ...change, nodes: nodes.map(member) } }
 }
+
+const contents = state => ({
+  at: Date.now(),
+  answeredBy: ['n1', 'n2'],
+  context: base64('context'),
+  revision: null,
+  values: state.versions
+    .filter(({ valueBase64, expired }) => valueBase64 && !expired)
+    .map(({ dot, valueBase64, lwwMillis, expiresAtMillis }) => ({ dot, valueBase64, lwwMillis, expiresAtMillis })),
+  fields: [],
+  redisType: null,
+  readOnly: null,
+})
 
 const copies = state => ({
   key: 'cart:17',
@@ -393,8 +425,8 @@ function respond(state, { pathname, searchParams }) {
   if (pathname === '/admin/live') return live(state, +searchParams.get('since'))
   if (pathname === '/admin/hotspots') {
     const hotKeys = [
-      { key: 'cart:17', requestsPerSecond: 610 },
-      { key: null, requestsPerSecond: 42 },
+      { keyBase64: base64('cart:17'), requestsPerSecond: 610 },
+      { keyBase64: null, requestsPerSecond: 42 },
     ]
     return { requestsPerSecond: 1000, hotKeys, largestPartition: null, tag: null, unresponsive: [] }
   }
@@ -402,6 +434,7 @@ function respond(state, { pathname, searchParams }) {
   if (pathname === '/admin/cluster/plan') return plan(state)
   if (pathname === '/admin/cluster/transfers') return transfers(state)
   if (pathname === '/admin/experiments') return state.experiments
+  if (pathname === '/admin/contents') return contents(state)
   if (pathname.startsWith('/admin/copies/')) return copies(state)
   return null
 }
@@ -423,7 +456,7 @@ export async function startMockServer(port = 0) {
     if (state.token && authorization === `Bearer ${UNPRIVILEGED_TOKEN}`)
       return json(403, { error: 'permission denied: the token "shop" does not have the permission "metrics"' })
     const isMetricsOnly = authorization === `Bearer ${METRICS_TOKEN}`
-    if (isMetricsOnly && url.pathname.startsWith('/kv/'))
+    if (isMetricsOnly && /^.(kv|admin.(contents|copies))/.test(url.pathname))
       return json(403, { error: 'permission denied: the token "monitor" does not have the permission "read"' })
     if (state.token && !isMetricsOnly && authorization !== `Bearer ${state.token}`)
       return json(401, { error: 'no token' })

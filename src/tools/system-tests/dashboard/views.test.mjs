@@ -29,6 +29,7 @@ const OTHER_VIEWS = [
   ['rejected', 'topology'],
   ['down', 'topology', LIGHT],
   ['joining', 'topology'],
+  ['leaving', 'topology'],
   ['healthy', 'experiments'],
   ['siblings', 'experiments', LIGHT],
   ['siblings', 'experiments', PHONE],
@@ -169,49 +170,26 @@ test('keys are listed by prefix, page by page', async () => {
 test('binary and hostile keys are escaped, and can be opened', async () => {
   const page = await openPage(browser, `${url}/?state=healthy#keys`, PHONE)
   await listKeys(page, '', /^100 keys so far/)
-  const paths = {
-    '<img src=x onerror=alert(1)>': '%3Cimg%20src%3Dx%20onerror%3Dalert%281%29%3E',
-    'a/../b?c#d%+': 'a%2F..%2Fb%3Fc%23d%25%2B',
-    '\\xe2\\x80\\xaegpj.exe': '%E2%80%AEgpj.exe',
-    'two\\x0alines\\x20': 'two%0Alines%20',
-    '\\\\x41': '%5Cx41',
-    größe: 'gr%C3%B6%C3%9Fe',
-    '\\xff\\x00A': '%FF%00A',
+  const keys = {
+    '<img src=x onerror=alert(1)>': '<img src=x onerror=alert(1)>',
+    'a/../b?c#d%+': 'a/../b?c#d%+',
+    '\\xe2\\x80\\xaegpj.exe': '\u202egpj.exe',
+    'two\\x0alines\\x20': 'two\nlines ',
+    '\\\\x41': '\\x41',
+    größe: 'größe',
+    '\\xff\\x00A': [0xff, 0x00, 0x41],
+    '..': '..',
   }
-  for (const [name, path] of Object.entries(paths)) {
+  for (const [name, key] of Object.entries(keys)) {
     const link = page.tab.getByRole('link', { name, exact: true })
+    const path = `${url}/admin/contents?hex=${Buffer.from(key).toString('hex')}`
     // The escaped name in the input field must select the same key as the link.
     for (const open of [() => link.click(), () => page.click('Look up')]) {
-      await Promise.all([page.tab.waitForResponse(`${url}/admin/copies/${path}`), open()])
+      await Promise.all([page.tab.waitForResponse(path), open()])
       assert.equal(await page.tab.inputValue('#key'), name)
     }
   }
-  await page.tab.getByRole('link', { name: '..', exact: true }).click()
-  await page.until("/^Browsers cannot request/.test($('.found').innerText)")
   assert.deepEqual(await page.problems(), [])
-  await page.tab.close()
-})
-
-test('a linearizable key is edited by compare-and-set', async () => {
-  const page = await openPage(browser, `${url}/?state=siblings#keys`)
-  let key = { found: true, revision: 7, valueBase64: btoa('ann'), siblings: [{ expiresAtMillis: null }] }
-  await page.tab.route(`${url}/kv/%3Dleader`, route => {
-    const request = route.request()
-    if (request.method() === 'GET') return route.fulfill({ json: key })
-    if (request.headers()['if-match'] !== `"${key.revision}"`)
-      return route.fulfill({ status: 412, json: { error: 'the key has changed' } })
-    key = { ...key, ...request.postDataJSON(), revision: key.revision + 1 }
-    return route.fulfill({ json: { ok: true } })
-  })
-  await page.submit('.lookup', { key: '=leader' })
-  await page.until("$('.answer h2')?.innerText === 'Revision 7' && $('#draft').value === 'ann'")
-  await page.submit('.merge', { draft: 'bob' })
-  await page.until("$('.answer h2').innerText === 'Revision 8' && $('#draft').value === 'bob'")
-  assert.deepEqual(await page.problems(), [])
-
-  key.revision++
-  await page.submit('.merge', { draft: 'eve' })
-  await page.until("/has changed/.test($('.merge').innerText) && $('#draft').value === 'eve'")
   await page.tab.close()
 })
 

@@ -1,0 +1,57 @@
+// @ts-check
+// Shows the versions that each replica stores of a key. It draws no conclusions from them.
+
+import { h, table } from '../dom.js'
+import { escapeKey, names, toUtf8 } from '../format.js'
+import { timesCell, valueBox } from '../values.js'
+
+/** @typedef {{name: string, answered: boolean}} Replica */
+/**
+ * @typedef {Parameters<typeof timesCell>[0] & {kind: keyof typeof LABELS | 'receipt', field?: string, counter?: string,
+ *   valueBase64: string | null, valueBytes: number, on: string[]}} Version
+ */
+
+const LABELS = {
+  value: '',
+  part: 'part of the count',
+  deleted: 'deleted',
+  expired: 'expired',
+  deletedOrExpired: 'deleted or expired',
+  ttl: 'TTL of the fields',
+  ttlCleared: 'TTL cleared',
+}
+
+/**
+ * @param {Version} version
+ * @param {Replica[]} replicas
+ */
+function row(version, replicas) {
+  if (version.kind === 'receipt') return null
+  const name = version.field ?? version.counter
+  const content = [
+    name ? h('b', {}, escapeKey(toUtf8(name)), ' ') : '',
+    h('em', {}, LABELS[version.kind]),
+    version.valueBase64 === null ? '' : valueBox(atob(version.valueBase64), version.valueBytes),
+  ]
+  const cells = replicas.map(({ name, answered }) => {
+    const has = answered ? version.on.includes(name) : 'unknown'
+    const label = answered ? (has ? 'present' : 'missing') : 'no response'
+    return h('td', { className: 'replica', 'data-name': name, 'data-has': has }, h('span', {}, label))
+  })
+  return h('tr', {}, h('td', {}, content), timesCell(version), cells)
+}
+
+/** @param {{partition: number, replicas: Replica[], versions: Version[]}} copies the response of /admin/copies */
+export function copies({ partition, replicas, versions }) {
+  const all = replicas.map(replica => replica.name)
+  const unresponsive = replicas.filter(replica => !replica.answered).map(replica => replica.name)
+  const notes = [
+    `The key is in partition ${partition}, on ${names(all)}.`,
+    unresponsive.length ? `${names(unresponsive)} did not respond.` : '',
+    versions.length ? 'Copies include writes in flight, and versions that have been replaced or have expired.' : '',
+    !versions.length && unresponsive.length < all.length ? 'The replicas that responded store nothing.' : '',
+  ]
+  const rows = versions.map(version => row(version, replicas))
+  const heads = ['Version', 'Written', ...all.map(name => h('th', { className: 'replica' }, name))]
+  return [h('p', { className: 'soft' }, notes.join(' ')), rows.length ? table('versions', heads, rows) : '']
+}

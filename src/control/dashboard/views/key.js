@@ -1,0 +1,155 @@
+// @ts-check
+// Shows what the node has read from one key, and writes with the context of that read. Each key gets its own elements,
+// so a late response cannot appear under another key.
+
+import { h, icon, problem, table } from '../dom.js'
+import { clock, describeError, escapeKey, names, percentEncode, plural, toHex } from '../format.js'
+import { timesCell, valueBox } from '../values.js'
+import { copies } from './copies.js'
+import { editor } from './editor.js'
+
+/** @typedef {{dot: string, valueBase64: string, lwwMillis: number, expiresAtMillis: number | null}} Value */
+/** @typedef {{nameBase64: string, isCounter: boolean, values: Value[]}} Field */
+/**
+ * @typedef {{at: number, answeredBy: string[], context: string, revision: string | null, values: Value[],
+ *   fields: Field[], redisType: string | null, readOnly: string | null}} Contents the response of /admin/contents
+ */
+
+/** @param {Contents} contents */
+function title({ values, fields, revision }) {
+  if (!values.length && !fields.length) return 'Not found'
+  if (revision) return `Revision ${revision}`
+  const value = values.length > 1 ? `${values.length} siblings` : 'One value'
+  return [values.length && value, fields.length && plural(fields.length, 'field')].filter(Boolean).join(' and ')
+}
+
+/**
+ * @param {string} key
+ * @param {Contents} contents
+ */
+function notes(key, { values, fields, revision, redisType, readOnly }) {
+  const isAbsent = !values.length && !fields.length
+  const redisKey = `=db0/${key}`
+  const redisLink = h('a', { href: `#keys/${percentEncode(redisKey)}` }, escapeKey(redisKey))
+  return [
+    isAbsent && 'The key has no value: it was never written, has been deleted or has expired.',
+    isAbsent && !/^=db\d+\//.test(key) && ['The Redis key with this name is ', redisLink, ' in database 0.'],
+    values.length > 1 && 'The siblings were written concurrently. A get returns the first as the latest.',
+    fields.some(field => field.values.length > 1) && 'Of concurrent values of a field, a get returns the first.',
+    redisType && `This is a Redis ${redisType}.`,
+    readOnly && (revision || values.length > 1) && describeError(`Read-only here, because ${readOnly}`),
+  ].filter(Boolean)
+}
+
+/** @param {Contents} contents */
+function fieldTable({ fields, redisType }) {
+  const rows = fields.flatMap(({ nameBase64, isCounter, values }) =>
+    values.map((value, i) => {
+      const kind = isCounter ? 'counter' : values.length > 1 ? `sibling ${i + 1} of ${values.length}` : ''
+      const text = atob(value.valueBase64)
+      const name = h('td', {}, h('pre', {}, escapeKey(atob(nameBase64))), h('small', {}, kind))
+      const isNumber = isCounter || redisType === 'sorted set'
+      return h('tr', {}, name, h('td', {}, isNumber ? h('pre', {}, text) : valueBox(text)), timesCell(value))
+    }),
+  )
+  const heads = redisType === 'sorted set' ? ['Member', 'Score'] : ['Field', 'Value']
+  return rows.length ? table('versions fields', [...heads, 'Written'], rows) : ''
+}
+
+/**
+ * @param {'ok' | 'warn' | 'bad'} level
+ * @param {string} heading
+ * @param {unknown[]} paragraphs
+ */
+function answer(level, heading, paragraphs) {
+  const text = h(
+    'div',
+    {},
+    h('h2', {}, heading),
+    paragraphs.map(paragraph => h('p', {}, paragraph)),
+  )
+  return h('div', { className: 'answer', 'data-level': level }, icon(level), text)
+}
+
+/**
+ * @param {import('../api.js').Request} request
+ * @param {string} key
+ */
+export function keyPanel(request, key) {
+  const query = `?hex=${toHex(key)}`
+  let reads = 0
+  const result = h('div', { className: 'result' }, h('p', { className: 'soft' }, 'Reading …'))
+  const outcome = h('div', { className: 'outcome', role: 'status' })
+  const stored = h('section', { className: 'copies' })
+  const form = editor(key, save)
+  const root = h('fieldset', {}, result, outcome, form.root, stored)
+
+  /** @param {Contents} contents */
+  function showContents(contents) {
+    const { values, fields, readOnly } = contents
+    const hasChoice = values.length > 1 && !readOnly
+    const rows = values.map(value => {
+      const keep = h('button', { type: 'button', onclick: () => write(contents, [value]) }, 'Keep this')
+      const box = valueBox(atob(value.valueBase64))
+      return h('tr', {}, h('td', {}, box), timesCell(value), hasChoice ? h('td', {}, keep) : '')
+    })
+    const hasSiblings = [contents, ...fields].some(item => item.values.length > 1)
+    const from = contents.answeredBy.length ? ` from ${names(contents.answeredBy)}` : ''
+    const source = [h('code', {}, escapeKey(key)), `, as read at ${clock(contents.at)}${from}.`]
+    result.replaceChildren(
+      answer(hasSiblings ? 'warn' : 'ok', title(contents), [source, ...notes(key, contents)]),
+      rows.length ? table('versions values', ['Value', 'Written', ...(hasChoice ? [h('td')] : [])], rows) : '',
+      fieldTable(contents),
+    )
+  }
+
+  async function read() {
+    const current = ++reads
+    root.ariaBusy = true
+    const paths = [`/admin/contents${query}`, `/admin/copies/${query}`]
+    const [contents, versions] = await Promise.allSettled(paths.map(path => request(path)))
+    if (current !== reads) return
+    root.ariaBusy = false
+    if (contents.status === 'fulfilled') showContents(contents.value)
+    else result.replaceChildren(answer('bad', 'Cannot be read', [describeError(contents.reason.message)]))
+    form.show(contents.status === 'fulfilled' ? contents.value : null)
+    const body = versions.status === 'fulfilled' ? copies(versions.value) : [problem(versions.reason.message)]
+    stored.replaceChildren(h('h2', {}, 'Copies on each replica'), ...body)
+  }
+
+  /**
+   * @param {Contents} contents
+   * @param {string} value
+   */
+  function save(contents, value) {
+    if (value || !contents.values[0].valueBase64) write(contents, contents.values, btoa(value))
+    else outcome.replaceChildren(problem('the box is empty, so nothing was written: `sloop put` stores empty values'))
+  }
+
+  /**
+   * Replaces the values in `contents` with `valueBase64`, or else with the one in `from`.
+   * @param {Contents} contents
+   * @param {Value[]} from
+   * @param {string} [valueBase64]
+   */
+  async function write({ context }, from, valueBase64) {
+    const body = JSON.stringify({ context, from: from.map(value => value.dot), valueBase64 })
+    root.disabled = true
+    outcome.replaceChildren('Writing …')
+    try {
+      await request(`/admin/contents${query}`, { method: 'PUT', body })
+      if (valueBase64 !== undefined) form.onSaved()
+      outcome.replaceChildren(`Saved at ${clock(Date.now())}.`)
+    } catch (error) {
+      outcome.replaceChildren(problem(/** @type {Error} */ (error).message))
+    }
+    await read()
+    root.disabled = false
+  }
+
+  function lookUp() {
+    if (!root.disabled) outcome.replaceChildren()
+    read()
+  }
+  return { key, root, lookUp }
+}

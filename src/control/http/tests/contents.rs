@@ -1,0 +1,81 @@
+//! Tests `/admin/contents`.
+
+use super::*;
+
+const HASH: &[u8] = b"\xffsloop*2\r\n$1\r\nf\r\n$1\r\nv\r\n";
+
+fn path(key: &str) -> String {
+    format!("/admin/contents?hex={}", hex::encode(key))
+}
+
+async fn store(server: &TestServer, key: &str, value: &'static [u8], headers: &[(&str, &str)]) -> Json {
+    let headers = [headers, &[("content-type", RAW)]].concat();
+    let response = server.send(Method::PUT, &format!("/kv/{key}"), &headers, value).await;
+    assert_eq!(response.status, StatusCode::OK);
+    response.json()
+}
+
+async fn add_sibling(server: &TestServer, value: &'static [u8], ttl: &str) -> Json {
+    store(server, "k", value, &[("x-sloop-context", "none"), ("x-sloop-ttl", ttl)]).await
+}
+
+/// Returns the request that replaces the first value of `shown`.
+fn replacement(shown: &Json, value: &[u8]) -> Json {
+    json!({"context": shown["context"], "from": [shown["values"][0]["dot"]], "valueBase64": BASE64.encode(value)})
+}
+
+#[tokio::test]
+async fn merge_spares_an_unseen_sibling_and_ignores_its_expiry() {
+    let server = TestServer::start(None).await;
+    let [a, b] = [add_sibling(&server, b"a", "2h").await, add_sibling(&server, b"b", "1h").await];
+    let shown = server.get(&path("k")).await.json();
+    let unseen = add_sibling(&server, b"c", "3h").await;
+
+    let merge = json!({"context": shown["context"], "from": [b["dot"], a["dot"]], "valueBase64": "YWI="});
+    assert_eq!(server.put(&path("k"), &merge).await.json()["expiresAtMillis"], a["expiresAtMillis"]);
+
+    let values = &server.get(&path("k")).await.json()["values"];
+    assert_eq!(json!([values[0]["valueBase64"], values[1]["dot"], values[2]]), json!(["YWI=", unseen["dot"], null]));
+}
+
+#[tokio::test]
+async fn value_that_was_deleted_or_replaced_is_not_written_again() {
+    let server = TestServer::start(None).await;
+    for key in ["k", "=k"] {
+        store(&server, key, b"old", &[]).await;
+        let request = replacement(&server.get(&path(key)).await.json(), b"edited");
+        store(&server, key, b"new", &[]).await;
+        server.put(&path(key), &request).await.assert_error(StatusCode::PRECONDITION_FAILED, "nothing was written");
+        server.delete(&format!("/kv/{key}")).await;
+        server.put(&path(key), &request).await.assert_error(StatusCode::PRECONDITION_FAILED, "nothing was written");
+        assert_eq!(server.get(&path(key)).await.json()["values"], json!([]));
+    }
+}
+
+#[tokio::test]
+async fn fields_and_hashes_are_shown_but_not_overwritten() {
+    let server = TestServer::start(None).await;
+    store(&server, "k", b"value", &[]).await;
+    server.send(Method::PATCH, "/kv/k", &[], r#"{"set": {"f": "v"}}"#).await;
+    let dot = store(&server, "=db15/h", HASH, &[]).await["dot"].clone();
+    for (key, reason) in [("k", "has fields"), ("=db15/h", "not a Redis string")] {
+        let shown = server.get(&path(key)).await.json();
+        let field = &shown["fields"][0];
+        assert_eq!(json!([field["nameBase64"], field["values"][0]["valueBase64"]]), json!(["Zg==", "dg=="]));
+        assert!(shown["readOnly"].as_str().unwrap().contains(reason));
+        let request = json!({"context": shown["context"], "from": [dot], "valueBase64": ""});
+        server.put(&path(key), &request).await.assert_error(StatusCode::CONFLICT, reason);
+    }
+}
+
+#[tokio::test]
+async fn edited_string_does_not_become_a_hash() {
+    let server = TestServer::start(None).await;
+    for (key, stored) in [("=db0/s", [b"\xffsloop", HASH].concat()), ("=s", HASH.to_vec())] {
+        store(&server, key, b"text", &[]).await;
+        let request = replacement(&server.get(&path(key)).await.json(), HASH);
+        assert_eq!(server.put(&path(key), &request).await.status, StatusCode::OK);
+        assert_eq!(server.get(&path(key)).await.json()["values"][0]["valueBase64"], BASE64.encode(HASH));
+        assert_eq!(server.get(&format!("/kv/{key}")).await.json()["valueBase64"], BASE64.encode(stored));
+    }
+}

@@ -1,0 +1,42 @@
+//! Shows stored values to administrative tools as Redis clients see them.
+
+use sloop_wire::types::{Key, Value};
+
+use crate::database::Database;
+use crate::reply::format_float;
+use crate::value::{ValueType, decode_hash, decode_sorted_set, decode_string, encode_string};
+
+/// The decoded value of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Contents<'a> {
+    /// A Redis string, or the value of a key outside the Redis databases.
+    String(&'a [u8]),
+    /// The fields with their values, in the order of their creation.
+    Hash(Vec<[&'a [u8]; 2]>),
+    /// The members with their scores, in ascending order.
+    SortedSet(Vec<(&'a [u8], String)>),
+    /// A value that no Redis command of this release can read.
+    Unknown,
+}
+
+impl<'a> Contents<'a> {
+    /// Decodes the value of `key`.
+    pub fn decode(key: &Key, value: &'a Value) -> Contents<'a> {
+        if Database::of(key).is_none() {
+            return Contents::String(value.as_bytes());
+        }
+        let decoded = match ValueType::of(value) {
+            ValueType::String => decode_string(value).map(Contents::String),
+            ValueType::Hash => decode_hash(Some(value)).map(Contents::Hash),
+            ValueType::SortedSet => decode_sorted_set(Some(value)).map(|set| {
+                Contents::SortedSet(set.iter().map(|entry| (entry.member, format_float(entry.score))).collect())
+            }),
+        };
+        decoded.unwrap_or(Contents::Unknown)
+    }
+
+    /// Returns the value of `key` that decodes to the string `text`, or `None` if it would be too large.
+    pub fn encode_string(key: &Key, text: Vec<u8>) -> Option<Value> {
+        if Database::of(key).is_some() { encode_string(&text).ok() } else { Value::new(text).ok() }
+    }
+}

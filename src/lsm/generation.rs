@@ -4,16 +4,16 @@
 //! before that, it marks the new keyspace as complete. A later generation without this mark is an empty replacement or
 //! a partial copy whose predecessor was lost.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, PoisonError};
-use std::{fs, io};
 
 use fjall::{Database, Keyspace};
 use sloop_store::TreeId;
 
 use super::error::error;
 use super::filters::KeyspaceFilters;
-use super::{Lsm, LsmError, Tree, internals, manifest, tree_options};
+use super::{Lsm, LsmError, Tree, files, internals, manifest, tree_options};
 
 /// The metadata entry that holds the last generation that was complete.
 const COMPLETE_KEY: &[u8] = b"mcomplete";
@@ -143,9 +143,9 @@ pub fn move_unopenable_trees<E: From<LsmError>>(
                 tracing::error!(%error, moved_to = %to.display(), "cannot open a tree: replacing it with an empty one");
                 // fjall still lists the keyspace. A file in its place keeps a new, empty one from getting its ID.
                 let moved = fs::rename(&dir, &to)
-                    .and_then(|()| manifest::sync(&to.join("..")))
+                    .and_then(|()| files::sync(&to.join("..")))
                     .and_then(|()| fs::File::create(&dir)?.sync_all())
-                    .and_then(|()| manifest::sync(&path.join("keyspaces")));
+                    .and_then(|()| files::sync(&path.join("keyspaces")));
                 moved.map_err(|cause| LsmError::Io { path: dir, cause })?;
                 has_moved = true;
             }
@@ -153,23 +153,4 @@ pub fn move_unopenable_trees<E: From<LsmError>>(
         }
     }
     Ok(has_moved)
-}
-
-/// Recreates the directory `from` as `to`, with hard links to its files.
-pub(super) fn link_files(from: &Path, to: &Path) -> Result<(), LsmError> {
-    let failed = |cause| LsmError::Io { path: from.to_owned(), cause };
-    fs::create_dir(to).map_err(failed)?;
-    for entry in fs::read_dir(from).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
-        let (path, link) = (entry.path(), to.join(entry.file_name()));
-        if path.is_dir() {
-            link_files(&path, &link)?;
-        } else if let Err(cause) = fs::hard_link(&path, &link)
-            // Compaction may have replaced the file.
-            && cause.kind() != io::ErrorKind::NotFound
-        {
-            return Err(failed(cause));
-        }
-    }
-    manifest::sync(to).map_err(failed)
 }

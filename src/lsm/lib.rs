@@ -7,6 +7,7 @@
 
 mod compaction;
 mod error;
+mod files;
 mod filters;
 mod flush;
 mod garbage;

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::generation::link_files;
+use super::files::{link_files, sync};
 use super::{LsmError, internals};
 
 /// The only checksum type that fjall writes.
@@ -105,11 +105,6 @@ fn parse_current(current: &[u8]) -> Option<(u64, u128)> {
 /// Parses the number that follows `prefix` in a file's name.
 fn number_after(prefix: &str, path: &Path) -> Option<u64> {
     path.file_name()?.to_str()?.strip_prefix(prefix)?.parse().ok()
-}
-
-/// Fsyncs a file or a directory.
-pub(super) fn sync(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
 }
 
 fn read(path: &Path) -> Result<Option<Vec<u8>>, LsmError> {

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::{Activity, Tree, manifest};
+use super::{Activity, Tree, files};
 
 /// Number of unsynced bytes at which a file is synced.
 pub(super) const SYNC_BYTES: u64 = 1024 * 1024;
@@ -60,7 +60,7 @@ impl Writeback {
     /// manifest refers to them.
     pub(super) fn sync_blob_names(&self) -> io::Result<()> {
         let [_, (blobs, _)] = &self.dirs;
-        manifest::sync(blobs)
+        files::sync(blobs)
     }
 
     fn sync_grown_files(&mut self) {

@@ -101,7 +101,7 @@ impl Changes {
                 Err(error) => return Err(name_down_nodes(&client, feed_error(error)).await),
             };
             for entry in &page.entries {
-                out.line(&dump_format::entry(entry.key(), &dump_format::values(entry)))?;
+                out.line(&dump_format::entry(entry.key(), &dump_format::values(entry))?)?;
                 keys += 1;
             }
             if page.cursor != cursor && page.cursor != ListChanges::NOW {

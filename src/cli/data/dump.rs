@@ -65,7 +65,7 @@ impl Dump {
         let mut keys = 0;
         while let Some(batch) = entries.next().await.map_err(read_error)? {
             for (key, values) in &batch {
-                out.line(&dump_format::entry(key, values))?;
+                out.line(&dump_format::entry(key, values)?)?;
                 keys += 1;
             }
             if out.is_pipe_closed {

@@ -28,6 +28,7 @@ pub(super) use sloop_wire::message::SavedValue;
 use sloop_wire::types::WallTime;
 
 use super::manifest::Manifest;
+use crate::command::CliError;
 use crate::format::BASE64;
 
 const FORMAT: u32 = 1;
@@ -120,11 +121,15 @@ pub(super) fn trailer(keys: u64, manifest: Manifest) -> String {
     encode(&TrailerJson { keys, manifest })
 }
 
-pub(super) fn entry(key: &Key, values: &[SavedValue]) -> String {
+/// Fails if the line could not be loaded.
+pub(super) fn entry(key: &Key, values: &[SavedValue]) -> Result<String, CliError> {
+    SavedValue::validate_all(key, values).map_err(|reason| {
+        CliError::failure(format!("key {key} could not be restored, so overwrite or delete it: {reason}"))
+    })?;
     let (key, key_base64) = encode_text_or_base64(key.as_bytes());
     let siblings = Vec::from_iter(values.iter().filter(|saved| !saved.is_key_ttl()).map(sibling));
     let fields_expire_at_millis = if siblings.is_empty() { None } else { fields_expire_at(values).map(|time| time.0) };
-    encode(&KeyJson { key, key_base64, fields_expire_at_millis, siblings })
+    Ok(encode(&KeyJson { key, key_base64, fields_expire_at_millis, siblings }))
 }
 
 pub(super) fn fields_expire_at(values: &[SavedValue]) -> Option<WallTime> {

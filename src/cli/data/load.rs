@@ -1,8 +1,8 @@
 //! `sloop load`.
 //!
 //! After a load, each key in the dump has exactly the dump's unexpired values, and is absent if there are none. Other
-//! keys are untouched. Each key changes in one step, and keys that already match are skipped, so an interrupted load can
-//! simply be repeated. Concurrent writes by other clients survive as siblings. A linearizable key is written by
+//! keys are untouched. Each key changes in one step, and keys that already match are skipped, so an interrupted load
+//! can simply be repeated. Concurrent writes by other clients survive as siblings. A linearizable key is written by
 //! compare-and-set, and gets a new revision.
 //!
 //! A cursor is saved only after all keys before it have been written, so a load that is killed never skips a change.
@@ -20,6 +20,7 @@ use sloop_wire::ring::Ring;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use super::catch_up::pass_barrier;
 use super::cursor_file::CursorFile;
 use super::dump_format::{Line, SavedValue};
 use super::dump_reader::{BackgroundReader, DumpReader};
@@ -211,7 +212,8 @@ impl Loader {
     pub(super) async fn prune(&mut self, prefix: &[u8], is_saved: impl Fn(&Key) -> bool) -> Result<(), CliError> {
         let result = async {
             self.client.announce_delete(prefix).await?;
-            let quorum = with_retries(|| self.client.cluster_wide_quorum()).await?;
+            let proven = pass_barrier(&self.client, prefix).await?.unwrap_or_default();
+            let quorum = with_retries(|| self.client.cluster_wide_quorum()).await?.max(proven);
             let mut listing = self.client.list(prefix.to_vec()).strict().quorum(quorum);
             let mut retries = Retries::default();
             loop {

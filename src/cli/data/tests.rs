@@ -449,7 +449,7 @@ fn dump_format_is_stable() {
     let entry = entry(b"\xff", &[(&[0, 1, 2, 0xff], Some(1_728_000_000_000)), ("zwei Äpfel\n".as_bytes(), None)]);
     let golden = "{\"keyBase64\":\"/w==\",\"siblings\":[{\"valueBase64\":\"AAEC/w==\",\
                   \"expiresAtMillis\":1728000000000},{\"value\":\"zwei Äpfel\\n\"}]}";
-    assert_eq!(dump_format::entry(entry.key(), &dump_format::values(&entry)), golden);
+    assert_eq!(dump_format::entry(entry.key(), &dump_format::values(&entry)).unwrap(), golden);
     let value = |bytes: &'static [u8], expires_at: Option<u64>| dump_format::SavedValue {
         field: None,
         value: Value::new(bytes).unwrap(),

@@ -261,7 +261,7 @@ impl Rebuild {
     /// # Errors
     /// Fails on an I/O error.
     pub fn keep_files(&self, dir: &Path) -> Result<(), LsmError> {
-        super::generation::link_files(self.source.path(), dir)
+        super::files::link_files(self.source.path(), dir)
     }
 
     /// Replaces the corrupt tree with the new keyspace, atomically and durably.

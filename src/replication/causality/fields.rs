@@ -27,7 +27,8 @@ use crate::ids::ClusterVersion;
 pub struct PatchWrite<'a> {
     /// A valid patch.
     pub patch: &'a Patch,
-    /// A write without a value, blind unless it restores a copy. The receipt gets its operation, and the key its expiry.
+    /// A write without a value, blind unless it restores a copy. The receipt gets its operation, and the key its
+    /// expiry.
     pub write: Write,
     /// The timestamps of the versions that are later than the patch, which a set or remove keeps.
     pub later: Range<WallTime>,

@@ -1,7 +1,7 @@
 //! Restores the copy of a key in one write.
 //!
-//! The write is a put of the first value with the writer's context, or a delete if the copy has only fields. That version
-//! is the receipt. The other values follow it with the same timestamp and higher dots, which keeps their order.
+//! The write is a put of the first value with the writer's context, or a delete if the copy has only fields. That
+//! version is the receipt. The other values follow it with the same timestamp and higher dots, which keeps their order.
 
 use sloop_wire::limits::{MAX_RESTORED_FIELDS, MAX_RESTORED_SIBLINGS, MAX_SIBLINGS};
 use sloop_wire::message::{Expiry, SavedValue, ServerError, VersionLimit, parse_integer};

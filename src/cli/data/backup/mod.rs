@@ -281,7 +281,7 @@ struct Sink<W> {
 
 impl<W: Write> Sink<W> {
     /// Writes a key, unless it has come and gone since the last backup.
-    fn save(&mut self, key: &Key, values: &[SavedValue]) -> io::Result<()> {
+    fn save(&mut self, key: &Key, values: &[SavedValue]) -> Result<(), CliError> {
         if let Some(saved) = &mut self.saved {
             if values.iter().all(SavedValue::is_key_ttl) && !saved.may_contain(key) {
                 return Ok(());
@@ -289,7 +289,7 @@ impl<W: Write> Sink<W> {
             saved.insert(key);
         }
         self.keys += 1;
-        self.blocks.line(&dump_format::entry(key, values))
+        Ok(self.blocks.line(&dump_format::entry(key, values)?)?)
     }
 }
 

@@ -43,7 +43,7 @@ pub(super) struct Restore {
     /// overwrite existing keys without asking for confirmation
     #[argh(switch)]
     yes: bool,
-    /// fill only these partitions of the cluster, such as 3,7,10-12, after their data was lost; skips keys that were written or deleted since
+    /// fill only these lost partitions, such as 3,7,10-12, and skip keys that were written or deleted since
     #[argh(option)]
     partitions: Option<Partitions>,
     /// maximum size of keys and values per second, before compression, such as 20MiB (default: no limit)

@@ -395,7 +395,7 @@ async fn restores_keys_that_merges_pushed_over_the_limits() {
     for (key, count, bytes) in [("many", 3 * MAX_SIBLINGS, 1), ("large", 2, MAX_VALUE_BYTES)] {
         let values =
             vec![SavedValue { field: None, value: Value::new(vec![b'v'; bytes]).unwrap(), expires_at: None }; count];
-        let entry = dump_format::entry(&Key::new(key).unwrap(), &values);
+        let entry = dump_format::entry(&Key::new(key).unwrap(), &values).unwrap();
         let dump = format!("{}\n{entry}\n{{\"keys\":1}}\n", dump_format::header(Manifest::default()));
         let mut loader = Loader::new(client.clone(), Keep::Nothing, None);
         loader.load(&mut DumpReader::open(dump.as_bytes()).unwrap(), |_| true).await.unwrap();
@@ -412,6 +412,8 @@ async fn key_beyond_a_limit_does_not_keep_the_others_from_being_restored() {
     let line = |key, count| format!(r#"{{"key":"{key}","siblings":[{}]}}"#, vec![r#"{"value":"1"}"#; count].join(","));
     let lines = [dump_format::header(Manifest::default()), line("huge", 3_201), line("small", 1)];
     fs::write(&path, compress(&format!("{}\n{{\"keys\":2}}\n", lines.join("\n")))).unwrap();
+    let values = vec![SavedValue { field: None, value: Value::default(), expires_at: None }; 3_201];
+    assert!(dump_format::entry(&Key::new("huge").unwrap(), &values).is_err(), "no new backup has such a key");
     let error = restore(&client, &path, &[]).await.unwrap_err().message;
     assert!(error.contains("huge") && error.ends_with("3201 siblings, but the limit is 3200"), "{error}");
     assert!(client.get("huge").await.unwrap().is_absent() && !client.get("small").await.unwrap().is_absent());

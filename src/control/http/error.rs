@@ -39,8 +39,6 @@ pub(super) enum ApiError {
     KeyChanged,
     #[error("{reason}")]
     ReadOnlyKey { reason: &'static str },
-    #[error("the plan has changed since it was shown, and nothing was done: review it again")]
-    PlanChanged,
     #[error("cross-origin request from {origin} to {host} rejected. A reverse proxy must forward the Host header")]
     CrossOrigin { origin: String, host: String },
     #[error("unrecognised host {host}: use the node's address, \"localhost\" or its host name, or set a token")]
@@ -89,7 +87,6 @@ impl ApiError {
             ApiError::Busy
             | ApiError::ExperimentRunning
             | ApiError::ReadOnlyKey { .. }
-            | ApiError::PlanChanged
             | ApiError::CommandRejected(_)
             | ApiError::DoesNotFit { .. } => StatusCode::CONFLICT,
             ApiError::NotReady(_) => StatusCode::SERVICE_UNAVAILABLE,

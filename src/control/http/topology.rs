@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use sloop_admin_api::explanation::PlanExplanation;
 use sloop_admin_api::quorum::DefaultQuorum;
 use sloop_admin_api::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange, format_partitions};
-use sloop_replication::codec::auth::sha256;
 use sloop_replication::membership::{AdminCommand, CommandError, MemberState, MemberTable, Plan};
 use sloop_replication::ring::{ChangeStep, View};
 use sloop_wire::limits::MAX_WEIGHT;
@@ -238,6 +237,7 @@ fn command_line(command: &AdminCommand, view: &View) -> String {
         AdminCommand::Clear => "clear".to_owned(),
         AdminCommand::Cancel => "cancel".to_owned(),
         AdminCommand::FinalizeUpgrade => "finalize-upgrade".to_owned(),
+        AdminCommand::IfPlan { command, .. } => command_line(command, view),
     }
 }
 
@@ -247,28 +247,20 @@ async fn submit(state: &AppState, view: &View, command: AdminCommand, revision: 
     if matches!(command, AdminCommand::Commit | AdminCommand::CommitWithLoss(_)) {
         check_capacity(node).await?;
     }
-    if let Some(revision) = revision
-        && revision != revision_of(&*send_command(node, AdminCommand::Plan).await?)
-    {
-        return Err(ApiError::PlanChanged);
-    }
+    let command = match revision {
+        Some(revision) => AdminCommand::IfPlan { revision, command: Box::new(command) },
+        None => command,
+    };
     let plan = send_command(node, command).await?;
     let stats = collect_stats(node, view, |_| None).await;
     let cores = view.member(view.me).map_or(1, |member| member.cores.count);
     let rate = node.tunables.borrow().background_rate.min(MAX_TRANSFER_BYTES_PER_CORE_SECOND * u64::from(cores));
-    let revision = revision_of(&plan);
+    let revision = plan.revision();
     let leaving = leaving(&plan, &node.snapshot.borrow().members);
     let plan = estimate(&plan, view, &stats, rate, leaving);
     let is_switching = view.change.as_ref().is_some_and(|change| change.step == ChangeStep::Read);
     let can_cancel = plan.pending.is_some() && plan.cancel_waits_for.is_none() && !is_switching;
     Ok(response::json(&PlanResponse { explanation: PlanExplanation::of(&plan), plan, can_cancel, revision }))
-}
-
-/// Returns a hash of what committing, clearing or cancelling would do.
-fn revision_of(plan: &Plan) -> String {
-    let Plan { current, pending, staged, next_replication, loads, without_majority, lost, .. } = plan;
-    let text = format!("{:?}", (current, pending, staged, next_replication, loads, without_majority, lost));
-    hex::encode(&sha256(text.as_bytes())[..8])
 }
 
 /// Returns the names of the nodes that are not in the newest layout, but still count as having data.

@@ -41,6 +41,10 @@ pub(super) fn on_command(state: &mut MembershipState, id: CommandId, command: Ad
         AdminCommand::Clear => clear(state),
         AdminCommand::Cancel => state.layouts.request_cancel(&state.table),
         AdminCommand::FinalizeUpgrade => finalize_upgrade(state),
+        AdminCommand::IfPlan { revision, command } if revision == Planner::new(state).plan().revision() => {
+            return on_command(state, id, *command, env);
+        }
+        AdminCommand::IfPlan { .. } => Err(CommandError::PlanChanged),
     };
     match result {
         Ok(()) => {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
+use crate::codec::auth::sha256;
 use crate::ids::ClusterVersion;
 use crate::ring::ReplicationConfig;
 
@@ -44,6 +45,8 @@ pub enum AdminCommand {
     Cancel,
     /// Raise the cluster version to the newest one that the members support. They can then no longer be downgraded.
     FinalizeUpgrade,
+    /// Execute `command` only if the plan still has this [`Plan::revision`].
+    IfPlan { revision: String, command: Box<AdminCommand> },
 }
 
 /// One staged change of a node.
@@ -109,6 +112,16 @@ pub struct Plan {
     pub error: Option<CommandError>,
 }
 
+impl Plan {
+    /// Returns a hash of what committing, clearing or cancelling would do.
+    pub fn revision(&self) -> String {
+        let Plan { current, pending, staged, next_replication, loads, without_majority, lost, .. } = self;
+        let text = format!("{:?}", (current, pending, staged, next_replication, loads, without_majority, lost));
+        let hash = sha256(text.as_bytes())[..8].iter().fold(0, |hash: u64, byte| (hash << 8) | u64::from(*byte));
+        format!("{hash:016x}")
+    }
+}
+
 /// The load of a node before and after the staged changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedLoad {
@@ -150,6 +163,8 @@ pub enum CommandError {
     NotJoined { name: Arc<str> },
     #[error("nothing is staged: `sloop cluster plan` lists the staged changes")]
     NothingStaged,
+    #[error("the plan has changed since it was shown, and nothing was done: review it again")]
+    PlanChanged,
     #[error(
         "a change to layout {} is in progress: `sloop cluster transfers` shows it. Commit the staged changes when it \
          has finished, or after `sloop cluster cancel`. Until then, only dead nodes can be removed or replaced",

@@ -102,23 +102,23 @@ async fn commands_reach_membership_unchanged() {
 }
 
 #[tokio::test]
-async fn command_with_a_revision_applies_only_to_that_plan() {
+async fn revision_reaches_membership_with_its_command() {
     let (sender, received) = flume::unbounded();
     let server = TestServer::with_membership(None, move |command| {
-        if command != AdminCommand::Plan {
-            sender.send(command).unwrap();
+        if command == AdminCommand::Plan {
+            return Ok(Box::new(plan()));
         }
-        Ok(Box::new(plan()))
+        sender.send(command).unwrap();
+        Err(CommandError::PlanChanged)
     })
     .await;
-    let other = TestServer::with_membership(None, |_| Ok(Box::new(Plan { without_majority: 1, ..plan() }))).await;
-    let shown =
-        async |server: &TestServer| json!({"revision": server.get("/admin/cluster/plan").await.json()["revision"]});
-    for path in ["/admin/cluster/commit", "/admin/cluster/clear", "/admin/cluster/cancel"] {
-        server.post(path, &shown(&other).await).await.assert_error(StatusCode::CONFLICT, "the plan has changed");
-        assert!(received.is_empty(), "{path}");
-        assert_eq!(server.post(path, &shown(&server).await).await.status, StatusCode::OK);
-        assert!(received.try_recv().is_ok(), "{path}");
+    let shown = json!({"revision": server.get("/admin/cluster/plan").await.json()["revision"]});
+    let commands = [("commit", AdminCommand::Commit), ("clear", AdminCommand::Clear), ("cancel", AdminCommand::Cancel)];
+    for (path, command) in commands {
+        let response = server.post(&format!("/admin/cluster/{path}"), &shown).await;
+        response.assert_error(StatusCode::CONFLICT, "the plan has changed");
+        let expected = AdminCommand::IfPlan { revision: plan().revision(), command: Box::new(command) };
+        assert_eq!(received.try_recv().unwrap(), expected);
     }
 }
 

@@ -236,6 +236,19 @@ fn only_down_nodes_can_be_removed() {
 }
 
 #[test]
+fn conditional_command_applies_only_to_its_plan() {
+    let mut world = cluster(1, 3);
+    let if_plan = |revision, command| AdminCommand::IfPlan { revision, command: Box::new(command) };
+    let old = world.command(0, AdminCommand::Weight(world.id(1), 2)).unwrap().revision();
+    let new = world.command(0, AdminCommand::Weight(world.id(1), 3)).unwrap().revision();
+    for command in [AdminCommand::Commit, AdminCommand::Clear, AdminCommand::Cancel] {
+        assert_eq!(world.command(0, if_plan(old.clone(), command)), Err(CommandError::PlanChanged));
+    }
+    assert_eq!(staged(&mut world, 0).len(), 1);
+    assert!(world.command(0, if_plan(new, AdminCommand::Clear)).unwrap().staged.is_empty());
+}
+
+#[test]
 fn commit_cannot_reduce_the_replica_count() {
     let mut world = cluster(1, 3);
     let dead = world.id(2);

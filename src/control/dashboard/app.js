@@ -5,6 +5,7 @@ import { h, icon, iconUrl, setAttr, setText } from './dom.js'
 import { clock, sentences } from './format.js'
 import { unresponsiveFinding, pausedFinding, health } from './health.js'
 import cluster from './views/cluster.js'
+import { forgetDrafts } from './views/editor.js'
 import requests from './views/requests.js'
 import keys from './views/keys.js'
 import topology from './views/topology.js'
@@ -69,6 +70,8 @@ function promptForToken({ isNeeded, why = '' }) {
     if (/^[!-~]+$/.test(token)) {
       sessionStorage.setItem('token', token)
       forgetData()
+      // Edits outlast only a token that the node has stopped accepting.
+      if (!isNeeded) forgetDrafts()
     } else {
       event.preventDefault()
       setText(invalid, 'This is not a token: tokens have only ASCII letters, digits and punctuation, and no spaces.')

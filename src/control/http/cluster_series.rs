@@ -22,13 +22,15 @@ pub(super) struct DataPoint<'a> {
     rates: BTreeMap<&'a str, f64>,
     /// The p50, p95 and p99 in milliseconds, by name. Histograms without samples are absent.
     times: BTreeMap<&'a str, [f64; 3]>,
-    /// For each node that reported: requests per second, p99 latency in milliseconds, success rate from 0 to 1, and the
-    /// number of requests behind that rate. The latency and the success rate are null if there were no requests.
+    /// For each node that reported: requests per second, p99 latency in milliseconds, and success rate from 0 to 1. The
+    /// last two are null if there were no requests.
     nodes: BTreeMap<&'a str, NodeSummary>,
+    /// For each node that reported, the number of requests behind its success rate.
+    attempts: BTreeMap<&'a str, u64>,
 }
 
-/// Requests per second, p99 latency in milliseconds, success rate, and its weight.
-type NodeSummary = (f64, Option<f64>, Option<f64>, u64);
+/// Requests per second, p99 latency in milliseconds, and success rate.
+type NodeSummary = (f64, Option<f64>, Option<f64>);
 
 /// The aggregated time series of the cluster.
 #[derive(Debug, Default)]
@@ -45,6 +47,7 @@ struct Interval {
     rates: BTreeMap<String, f64>,
     times: BTreeMap<String, LatencyHistogram>,
     nodes: BTreeMap<Arc<str>, NodeSummary>,
+    attempts: BTreeMap<Arc<str>, u64>,
 }
 
 /// A summary of a node's latest sample.
@@ -74,9 +77,10 @@ impl ClusterSeries {
         // Round to whole intervals, so that samples from nodes with nearly equal clocks stay aligned.
         let rounded_offset = offset.saturating_add(interval_ms / 2).div_euclid(interval_ms).saturating_mul(interval_ms);
         for sample in samples {
-            let summary = summarize(sample);
+            let (summary, attempts) = summarize(sample);
             self.last.insert(node, LastSample { t: sample.t, requests: summary.0, p99: summary.1 });
             let interval = self.interval_mut(sample.t.saturating_add_signed(rounded_offset.saturating_neg()));
+            interval.attempts.insert(Arc::clone(name), attempts);
             if interval.nodes.insert(Arc::clone(name), summary).is_none() {
                 interval.add(sample);
             }
@@ -120,6 +124,7 @@ impl Interval {
             rates: self.rates.iter().map(|(name, rate)| (&**name, round(*rate))).collect(),
             times: self.times.iter().filter_map(|(name, times)| Some((&**name, percentiles(times)?))).collect(),
             nodes: self.nodes.iter().map(|(name, summary)| (&**name, *summary)).collect(),
+            attempts: self.attempts.iter().map(|(name, attempts)| (&**name, *attempts)).collect(),
         }
     }
 }
@@ -133,7 +138,8 @@ fn rate(count: u64, sample: &Sample) -> f64 {
     count as f64 * 1_000.0 / sample.span.max(1) as f64
 }
 
-fn summarize(sample: &Sample) -> NodeSummary {
+/// Returns the summary, and the number of requests behind its success rate.
+fn summarize(sample: &Sample) -> (NodeSummary, u64) {
     let count = |name: &str| sample.counts.get(name).copied().unwrap_or(0);
     let mut latencies = LatencyHistogram::default();
     for histogram in ["read", "write"].iter().filter_map(|name| sample.times.get(*name)) {
@@ -141,7 +147,8 @@ fn summarize(sample: &Sample) -> NodeSummary {
     }
     let total = count("ok") + count("quorum") + count("overloaded") + count("error");
     let success_rate = if total > 0 { Some(round(count("ok") as f64 / total as f64)) } else { None };
-    (round(rate(count("reads") + count("writes"), sample)), latencies.percentile(0.99).map(round), success_rate, total)
+    let requests = round(rate(count("reads") + count("writes"), sample));
+    ((requests, latencies.percentile(0.99).map(round), success_rate), total)
 }
 
 #[cfg(test)]
@@ -169,7 +176,8 @@ mod tests {
 
         assert_eq!(recent.iter().map(|interval| interval.t).collect::<Vec<_>>(), [4_000]);
         assert_eq!((recent[0].rates["reads"], recent[0].rates["quorum"]), (210.0, 50.0));
-        assert_eq!(recent[0].nodes["a"], (200.0, None, Some(0.75), 400));
+        assert_eq!(recent[0].nodes["a"], (200.0, None, Some(0.75)));
+        assert_eq!((recent[0].attempts["a"], recent[0].attempts["b"]), (400, 20));
         assert_eq!(
             (series.last_sample_end(NodeId::from_name("a")), series.last_sample_end(NodeId::from_name("c"))),
             (4_000, 0)

@@ -35,6 +35,9 @@ pub(super) struct KeyReplicas<'a> {
     replicas: Vec<ReplicaStatus<'a>>,
     /// The versions that any replica stores, newest first.
     versions: Vec<ReplicatedVersion>,
+    /// The copies of those versions that have another value, such as a counter's part after a removal that only some
+    /// replicas have seen. Each has the `dot` of its version, and is on some of that version's replicas.
+    variants: Vec<ReplicatedVersion>,
 }
 
 /// A replica of a key.
@@ -147,12 +150,15 @@ pub(super) async fn replicas(AuthorizedRequest { state, requester, uri, .. }: Au
         let answered = responses.contains_key(&*replica.name);
         ReplicaStatus { name: &replica.name, liveness: replica.liveness.into(), answered }
     });
+    let replicas = statuses.collect();
+    let (versions, variants) = merge_versions(&key, responses);
     Ok(response::json(&KeyReplicas {
         key: String::from_utf8_lossy(key.as_bytes()).into_owned(),
         key_base64: Base64(key.as_bytes()),
         partition: partition.0,
-        replicas: statuses.collect(),
-        versions: merge_versions(&key, responses),
+        replicas,
+        versions,
+        variants,
     }))
 }
 
@@ -164,24 +170,53 @@ async fn query_replica(node: NodeContext, replica: Member, path: String) -> Opti
     Some((replica.name.to_string(), serde_json::from_slice(&response.body).ok()?))
 }
 
-fn merge_versions(key: &Key, responses: BTreeMap<String, ReplicaResponse>) -> Vec<ReplicatedVersion> {
-    // Replicas can differ in what is left of a version, for example if only some have seen the removal of a counter.
-    let mut versions: BTreeMap<(String, Option<String>), ReplicatedVersion> = BTreeMap::new();
+/// Returns one version for each dot, and the variants of those.
+fn merge_versions(
+    key: &Key,
+    responses: BTreeMap<String, ReplicaResponse>,
+) -> (Vec<ReplicatedVersion>, Vec<ReplicatedVersion>) {
+    let mut all = responses.values().flat_map(|response| &response.siblings);
+    let has_fields = all.any(|version| version.field.field.is_some() || version.field.counter.is_some());
+    let mut versions: BTreeMap<String, ReplicatedVersion> = BTreeMap::new();
+    let mut variants: BTreeMap<(String, Option<String>), ReplicatedVersion> = BTreeMap::new();
     for (replica, response) in responses {
         for mut version in response.siblings {
             version.by = version.vector_clock.keys().next().cloned().unwrap_or_default();
-            versions
-                .entry((version.dot.clone(), version.value_base64.clone()))
-                .or_insert(version)
-                .on
-                .push(replica.clone());
+            version.kind = version.classify(key, has_fields);
+            let copy = match versions.get_mut(&version.dot) {
+                Some(first) if first.value_base64 != version.value_base64 => {
+                    first.on.push(replica.clone());
+                    variants.entry((version.dot.clone(), version.value_base64.clone())).or_insert(version)
+                }
+                _ => versions.entry(version.dot.clone()).or_insert(version),
+            };
+            copy.on.push(replica.clone());
         }
     }
     let mut versions: Vec<ReplicatedVersion> = versions.into_values().collect();
-    let has_fields = versions.iter().any(|version| version.field.field.is_some() || version.field.counter.is_some());
-    for version in &mut versions {
-        version.kind = version.classify(key, has_fields);
-    }
     versions.sort_by_key(|version| std::cmp::Reverse(version.lww_millis));
-    versions
+    (versions, variants.into_values().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_dot_is_listed_once_even_if_its_copies_differ() {
+        let response = |value| {
+            let version = json!({"counter": "calls", "dot": "1:1", "lwwMillis": 1, "tombstone": false, "expired": false,
+                "valueBase64": value, "valueBytes": 1, "vectorClock": {}});
+            serde_json::from_value(json!({"siblings": [version]})).unwrap()
+        };
+        let copies = [("a", "OQ=="), ("b", "NA=="), ("c", "OQ==")];
+        let responses = copies.map(|(name, value)| (name.to_owned(), response(value))).into();
+        let (versions, variants) = merge_versions(&Key::new("k").unwrap(), responses);
+        assert_eq!((versions.len(), variants.len()), (1, 1));
+        assert_eq!(versions[0].on, ["a", "b", "c"]);
+        assert_eq!(variants[0].on, ["b"]);
+        assert_eq!(variants[0].value_base64.as_deref(), Some("NA=="));
+    }
 }

@@ -193,7 +193,7 @@ export default function cluster() {
     let sum = 0
     let total = 0
     for (const point of history.filter(point => point.t > now - windowMs && value(point) != null)) {
-      const weight = selected ? point.nodes[selected][3] : attempts(point)
+      const weight = selected ? point.attempts[selected] : attempts(point)
       sum += weight * value(point)
       total += weight
     }

@@ -41,8 +41,11 @@ function row(version, replicas) {
   return h('tr', {}, h('td', {}, content), timesCell(version), cells)
 }
 
-/** @param {{partition: number, replicas: Replica[], versions: Version[]}} copies the response of /admin/copies */
-export function copies({ partition, replicas, versions }) {
+/**
+ * @param {{partition: number, replicas: Replica[], versions: Version[], variants: Version[]}} copies the response of
+ *   /admin/copies
+ */
+export function copies({ partition, replicas, versions, variants }) {
   const all = replicas.map(replica => replica.name)
   const unresponsive = replicas.filter(replica => !replica.answered).map(replica => replica.name)
   const notes = [
@@ -51,7 +54,11 @@ export function copies({ partition, replicas, versions }) {
     versions.length ? 'Copies include writes in flight, and versions that have been replaced or have expired.' : '',
     !versions.length && unresponsive.length < all.length ? 'The replicas that responded store nothing.' : '',
   ]
-  const rows = versions.map(version => row(version, replicas))
+  const rows = versions.flatMap(version => {
+    const others = variants.filter(variant => variant.dot === version.dot)
+    const on = version.on.filter(name => !others.some(variant => variant.on.includes(name)))
+    return [{ ...version, on }, ...others].map(copy => row(copy, replicas))
+  })
   const heads = ['Version', 'Written', ...all.map(name => h('th', { className: 'replica' }, name))]
   return [h('p', { className: 'soft' }, notes.join(' ')), rows.length ? table('versions', heads, rows) : '']
 }

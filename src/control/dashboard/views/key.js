@@ -82,7 +82,7 @@ export function keyPanel(request, key) {
   const outcome = h('div', { className: 'outcome', role: 'status' })
   const stored = h('section', { className: 'copies' })
   const form = editor(key, save)
-  const root = h('fieldset', {}, result, outcome, form.root, stored)
+  const root = h('fieldset', {}, result, outcome, form.elements, stored)
 
   /** @param {Contents} contents */
   function showContents(contents) {
@@ -122,7 +122,7 @@ export function keyPanel(request, key) {
    * @param {string} value
    */
   function save(contents, value) {
-    if (value || !contents.values[0].valueBase64) write(contents, contents.values, btoa(value))
+    if (value || contents.values.every(old => !old.valueBase64)) write(contents, contents.values, btoa(value))
     else outcome.replaceChildren(problem('the box is empty, so nothing was written: `sloop put` stores empty values'))
   }
 
@@ -138,7 +138,7 @@ export function keyPanel(request, key) {
     outcome.replaceChildren('Writing …')
     try {
       await request(`/admin/contents${query}`, { method: 'PUT', body })
-      if (valueBase64 !== undefined) form.onSaved()
+      form.onSaved()
       outcome.replaceChildren(`Saved at ${clock(Date.now())}.`)
     } catch (error) {
       outcome.replaceChildren(problem(/** @type {Error} */ (error).message))

@@ -73,7 +73,8 @@ describe('freshness', { concurrency: 3 }, () => {
       live.history = live.history.slice(-21).map((point, i) => {
         const [ok, quorum] = i < 20 ? [1, 0] : [80, 900]
         const rates = { ...point.rates, ok: ok / 2, quorum: quorum / 2 }
-        return { ...point, rates, nodes: { n1: [(ok + quorum) / 2, 1, ok / (ok + quorum), ok + quorum] } }
+        const n1 = ok + quorum
+        return { ...point, rates, nodes: { n1: [n1 / 2, 1, ok / n1] }, attempts: { n1 } }
       })
       await route.fulfill({ json: route.request().url().endsWith('since=0') ? live : { ...live, history: [] } })
     })

@@ -299,9 +299,16 @@ function dataPoint(state, t) {
   const times = Object.entries(state.times).map(([name, all]) => [name, all.map(time => time * wave)])
   const nodes = Object.entries(state.activity).map(([name, now]) => [
     name,
-    [now.requests * wave, now.p99 * wave, now.requests ? 1 : null, now.requests * 2],
+    [now.requests * wave, now.p99 * wave, now.requests ? 1 : null],
   ])
-  return { t, rates: Object.fromEntries(scaled), times: Object.fromEntries(times), nodes: Object.fromEntries(nodes) }
+  const attempts = Object.entries(state.activity).map(([name, now]) => [name, now.requests * 2])
+  return {
+    t,
+    rates: Object.fromEntries(scaled),
+    times: Object.fromEntries(times),
+    nodes: Object.fromEntries(nodes),
+    attempts: Object.fromEntries(attempts),
+  }
 }
 
 function replication(state) {
@@ -397,6 +404,7 @@ const copies = state => ({
   key: 'cart:17',
   partition: 602,
   versions: state.versions,
+  variants: [],
   replicas: state.nodes.slice(0, 3).map(({ name, liveness }) => ({ name, liveness, answered: liveness === 'up' })),
 })
 

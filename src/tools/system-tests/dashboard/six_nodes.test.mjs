@@ -182,6 +182,9 @@ test('an empty box writes nothing, and a rejected edit stays in the box', SLOW, 
   assert.deepEqual((await stored('=editor')).map(String), ['bob'])
   assert.match(await page.tab.innerText('.values'), /bob/)
   assert.equal(await page.tab.inputValue('#draft'), 'eve')
+  assert.equal(await page.tab.isDisabled('.merge .primary'), true)
+  assert.match(await write('Overwrite'), /^Saved/)
+  assert.deepEqual((await stored('=editor')).map(String), ['eve'])
 })
 
 test('a new token sees nothing that the old one has read', SLOW, async () => {

@@ -35,13 +35,13 @@ const WAIT: Duration = CHANGE_POLL_INTERVAL.saturating_mul(2);
 /// The gathering of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct Gathering {
-    /// The ids of the latest barriers, each with its number.
+    /// The ids of the barriers that were last asked for, each with its number.
     barriers: VecDeque<(u64, u64)>,
     /// Numbers the barriers and the comparisons.
     clock: u64,
     sources: BTreeMap<PeerReplica, Source>,
-    /// The sources that need a session. Fallbacks come first.
-    queue: BTreeSet<(bool, PeerReplica)>,
+    /// The sources that need a session, in the order of their arrival, so that new barriers starve none.
+    queue: VecDeque<PeerReplica>,
     /// The root comparisons in flight, with the local roots.
     comparisons: BTreeMap<u64, (Arc<[Partition]>, Vec<u64>)>,
     /// The newest barrier for which the fallbacks are wanted, and the newest for the replicas.
@@ -98,13 +98,14 @@ impl Gathering {
     }
 
     fn number_of(&mut self, barrier: u64) -> u64 {
-        if let Some((_, number)) = self.barriers.iter().find(|(id, _)| *id == barrier) {
-            return *number;
-        }
-        self.clock += 1;
+        let index = self.barriers.iter().position(|(id, _)| *id == barrier);
+        let (_, number) = index.and_then(|index| self.barriers.remove(index)).unwrap_or_else(|| {
+            self.clock += 1;
+            (barrier, self.clock)
+        });
         self.barriers.truncate(MAX_BARRIERS - 1);
-        self.barriers.push_front((barrier, self.clock));
-        self.clock
+        self.barriers.push_front((barrier, number));
+        number
     }
 
     /// Responds to the requests that are done or have waited for long enough.
@@ -112,7 +113,7 @@ impl Gathering {
         let now = state.now.instant;
         if now >= self.active_until {
             self.wanted = [0; 2];
-            while let Some((_, source)) = self.queue.pop_first() {
+            while let Some(source) = self.queue.pop_front() {
                 self.finish(source, None);
             }
         }
@@ -161,19 +162,19 @@ impl Gathering {
             match remote.get(i) {
                 None => self.finish(source, None),
                 Some(&root) if root == 0 || root == local[i] => self.finish(source, Some(started)),
-                Some(_) => _ = self.queue.insert((self.sources[&source].is_replica, source)),
+                Some(_) => self.queue.push_back(source),
             }
         }
     }
 
     /// Returns the sources that need a session, most urgent first.
     pub(super) fn queued(&self) -> impl Iterator<Item = PeerReplica> {
-        self.queue.iter().map(|(_, source)| *source)
+        self.queue.iter().copied()
     }
 
     /// Takes a source from the queue, and returns the number up to which its session serves the barriers.
     pub(super) fn on_session_started(&mut self, source: PeerReplica) -> u64 {
-        self.queue.remove(&(self.sources[&source].is_replica, source));
+        self.queue.retain(|other| *other != source);
         self.clock
     }
 
@@ -243,4 +244,47 @@ fn is_left_to_transfer(state: &ShardState, (partition, node): PeerReplica) -> bo
             && change.current.is_replica(node, partition)
             && (change.step == ChangeStep::Write || !change.pending.is_replica(node, partition))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: NodeId = NodeId(1);
+
+    /// Completes a comparison in which the source has this root, and the local replica has another.
+    fn compare(gathering: &mut Gathering, partition: u16, root: u64) {
+        gathering.sources.entry((Partition(partition), NODE)).or_default().is_busy = true;
+        gathering.clock += 1;
+        gathering.comparisons.insert(gathering.clock, ([Partition(partition)].into(), vec![u64::MAX]));
+        gathering.on_compared(gathering.clock, NODE, Ok(PeerResponse::Digests(vec![root])));
+    }
+
+    /// Runs the next session, and returns its partition.
+    fn run_session(gathering: &mut Gathering, succeeds: bool) -> Option<u16> {
+        let source @ (partition, _) = gathering.queued().next()?;
+        let barrier = gathering.on_session_started(source);
+        gathering.finish(source, succeeds.then_some(barrier));
+        Some(partition.0)
+    }
+
+    #[test]
+    fn source_that_changes_again_waits_for_the_others() {
+        let mut gathering = Gathering::default();
+        compare(&mut gathering, 0, 7);
+        compare(&mut gathering, 1, 7);
+        assert_eq!(run_session(&mut gathering, true), Some(0));
+        compare(&mut gathering, 0, 8);
+        assert_eq!(run_session(&mut gathering, true), Some(1));
+    }
+
+    #[test]
+    fn barrier_that_is_polled_outlasts_newer_ones() {
+        let mut gathering = Gathering::default();
+        let number = gathering.number_of(0);
+        for other in 1..=2 * MAX_BARRIERS as u64 {
+            gathering.number_of(other);
+            assert_eq!(gathering.number_of(0), number);
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! Schedules repair sessions: gathering first, then transfers, repairs and cleanup, within the concurrency limits.
+//! Schedules repair sessions: transfers first, then gathering, repairs and cleanup, within the concurrency limits.
 //!
 //! Each kind of session has a few slots, and a peer core gets one of those for repairs. A session with a distant node
 //! mostly waits for the network, so all kinds share some [extra](crate::throttle::pipelining) slots, which are limited
@@ -44,8 +44,8 @@ impl Repair {
         while !state.wal_failed && state.has_capacity() {
             let id = SessionId(self.sessions_started + 1);
             let Some(mut session) = self
-                .next_gathering(state, id)
-                .or_else(|| self.next_transfer(state, id))
+                .next_transfer(state, id)
+                .or_else(|| self.next_gathering(state, id))
                 .or_else(|| self.next_repair(state, id))
                 .or_else(|| self.next_cleanup(state, id))
             else {

@@ -57,6 +57,10 @@ struct Source {
     is_replica: bool,
     /// It is gathered for the barriers up to this number.
     gathered: u64,
+    /// Its root in the last comparison.
+    root: u64,
+    /// Its root in the comparison that it was last gathered after. This shard has every write under that root.
+    gathered_root: u64,
     /// Whether it is being compared, is queued or is in a session.
     is_busy: bool,
 }
@@ -153,16 +157,21 @@ impl Gathering {
         }
     }
 
-    /// Queues a session for each partition of a comparison in which `node` has data, and not the same as this shard.
+    /// Queues a session for each partition of a comparison in which `node` may have data that this shard lacks.
     pub(crate) fn on_compared(&mut self, started: u64, node: NodeId, response: PeerResult) {
         let Some((partitions, local)) = self.comparisons.remove(&started) else { return };
         let remote = peer_digests(node, response, &local).unwrap_or_default();
         for (i, &partition) in partitions.iter().enumerate() {
             let source = (partition, node);
-            match remote.get(i) {
-                None => self.finish(source, None),
-                Some(&root) if root == 0 || root == local[i] => self.finish(source, Some(started)),
-                Some(_) => self.queue.push_back(source),
+            let (Some(&root), Some(copy)) = (remote.get(i), self.sources.get_mut(&source)) else {
+                self.finish(source, None);
+                continue;
+            };
+            copy.root = root;
+            if [0, local[i], copy.gathered_root].contains(&root) {
+                self.finish(source, Some(started));
+            } else {
+                self.queue.push_back(source);
             }
         }
     }
@@ -186,7 +195,10 @@ impl Gathering {
     pub(super) fn finish(&mut self, source: PeerReplica, gathered: Option<u64>) {
         if let Some(source) = self.sources.get_mut(&source) {
             source.is_busy = false;
-            source.gathered = gathered.unwrap_or(source.gathered);
+            if let Some(gathered) = gathered {
+                source.gathered = gathered;
+                source.gathered_root = source.root;
+            }
         }
     }
 
@@ -276,6 +288,16 @@ mod tests {
         assert_eq!(run_session(&mut gathering, true), Some(0));
         compare(&mut gathering, 0, 8);
         assert_eq!(run_session(&mut gathering, true), Some(1));
+    }
+
+    #[test]
+    fn unchanged_source_needs_no_session_once_one_has_succeeded() {
+        let mut gathering = Gathering::default();
+        for (succeeds, session) in [(false, Some(0)), (true, Some(0)), (true, None)] {
+            compare(&mut gathering, 0, 7);
+            assert_eq!(run_session(&mut gathering, succeeds), session);
+        }
+        assert_eq!(gathering.sources[&(Partition(0), NODE)].gathered, gathering.clock);
     }
 
     #[test]

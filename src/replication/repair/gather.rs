@@ -5,7 +5,7 @@
 //! for a barrier once a root comparison or a session that started after that has succeeded. This relies on data rather
 //! than on hints: a node deletes its copy of a write only when all replicas have it, wherever its hints have gone.
 //!
-//! The work stops when the requests do, and is forgotten when the topology changes.
+//! The work stops when the requests do, and is forgotten when the layouts or the members change.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -112,19 +112,24 @@ impl Repair {
         self.anti_entropy.on_view(state);
         self.transfers.on_view(state);
         self.cleanup.on_view(state);
-        self.gathering.reset(state);
         let layout = &state.view.layout;
         self.sessions.retain(|_, session| {
             let (partition, peer) = session.peer_replica();
             match session.kind {
                 SessionKind::Transfer => self.transfers.remaining.contains_key(&(partition, peer)),
                 SessionKind::Repair => state.is_replica(partition) && layout.is_replica(peer, partition),
-                SessionKind::Gather => false,
+                SessionKind::Gather => true,
                 SessionKind::Cleanup => {
                     state.view.change.is_none() && layout.replicas(partition).eq(session.peers.iter().copied())
                 }
             }
         });
+    }
+
+    /// Forgets what has been gathered, and cancels the sessions that gather.
+    pub(crate) fn reset_gathering(&mut self, state: &mut ShardState) {
+        self.gathering.reset(state);
+        self.sessions.retain(|_, session| session.kind != SessionKind::Gather);
     }
 
     /// Takes a partition out of service, because the store may lose some of its keys.
@@ -134,8 +139,8 @@ impl Repair {
         state.fences.unwatch_keys_of(partition);
         // The lost keys may hold dots of the current actor.
         state.actor.record_key_removal(partition);
-        self.gathering.reset(state);
-        self.sessions.retain(|_, session| session.partition != partition && session.kind != SessionKind::Gather);
+        self.reset_gathering(state);
+        self.sessions.retain(|_, session| session.partition != partition);
     }
 
     /// Puts a partition back into service, and starts to restore it if it lacks keys.

@@ -151,16 +151,20 @@ impl View {
         views.map(|view| View { layout: Arc::clone(&layout), members: members.clone(), epoch: 1, ..view })
     }
 
-    /// Returns whether both views have the same layouts, and the same members with the same cores, data and
-    /// reachability. Clocks, round trips and suspicions change far more often than that.
+    /// Returns whether both views have the same [placement](View::has_same_placement), and the same members are down.
+    /// Clocks, round trips and suspicions change far more often than that.
     pub(crate) fn has_same_topology(&self, other: &View) -> bool {
+        let is_down = |member: &Member| member.liveness == Liveness::Down;
+        self.has_same_placement(other) && self.members.iter().map(is_down).eq(other.members.iter().map(is_down))
+    }
+
+    /// Returns whether both views have the same layouts, and the same members with the same cores and data.
+    pub(crate) fn has_same_placement(&self, other: &View) -> bool {
         let layouts = |view: &View| {
             let change = view.change.as_ref().map(|change| (change.current.id(), change.pending.id(), change.step));
             (view.epoch > 0, view.layout.id(), change)
         };
-        let member = |member: &Member| {
-            (member.node, member.data_dir_id, member.is_removed, member.cores, member.liveness == Liveness::Down)
-        };
+        let member = |member: &Member| (member.node, member.data_dir_id, member.is_removed, member.cores);
         layouts(self) == layouts(other) && self.members.iter().map(member).eq(other.members.iter().map(member))
     }
 

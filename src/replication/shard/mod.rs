@@ -819,6 +819,9 @@ impl Shard {
         }
         let previous = state.set_view(view);
         state.end_outdated_ballots(&previous);
+        if !state.view.has_same_placement(&previous) {
+            repair.reset_gathering(state);
+        }
         // This visits every partition.
         if !state.view.has_same_topology(&previous) {
             repair.on_view(state);

@@ -13,6 +13,9 @@ use crate::command::{CliError, print_stderr};
 const NOTE_DELAY: Duration = Duration::from_secs(1);
 const NOTE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Progress dips when a shard misses a poll. If it stays lower for this long, the work has started again.
+const RESTART_DELAY: Duration = Duration::from_secs(10);
+
 const UNPROVEN_NOTE: &str = "sloop: note: until the upgrade to 0.5 is finalized, writes that some replicas lack may be \
                              missing from the result";
 
@@ -22,6 +25,8 @@ pub(super) struct CatchUp {
     /// Since when the cluster has made no progress.
     stalled_since: Option<Instant>,
     progress: u32,
+    /// Since when the cluster has reported less than `progress`.
+    lower_since: Option<Instant>,
     note_at: Option<Instant>,
 }
 
@@ -51,8 +56,11 @@ impl CatchUp {
 
     fn wait_for(&mut self, nodes: &str, progress: u32, now: Instant) -> Result<(), CliError> {
         if progress > self.progress {
-            self.progress = progress;
             self.stalled_since = None;
+        }
+        if progress >= self.progress || now - *self.lower_since.get_or_insert(now) >= RESTART_DELAY {
+            self.progress = progress;
+            self.lower_since = None;
         }
         if now - *self.stalled_since.get_or_insert(now) >= MAX_OUTAGE {
             return Err(CliError::failure(format!(
@@ -141,5 +149,19 @@ mod tests {
         }
         let error = catch_up.wait_for("n4, n5", 6, start + 3 * MAX_OUTAGE).unwrap_err();
         assert!(error.message.contains("without n4, n5,"), "{}", error.message);
+    }
+
+    #[test]
+    fn work_that_is_redone_is_progress_but_a_dip_is_not() {
+        let outlasts_outage = |reports: [u32; 4]| {
+            let (mut catch_up, start) = (CatchUp::default(), Instant::now());
+            let times = [Duration::ZERO, RESTART_DELAY, 2 * RESTART_DELAY, MAX_OUTAGE];
+            times
+                .into_iter()
+                .zip(reports)
+                .all(|(time, progress)| catch_up.wait_for("n4", progress, start + time).is_ok())
+        };
+        assert!(outlasts_outage([9, 1, 2, 3]));
+        assert!(!outlasts_outage([9, 9, 2, 9]));
     }
 }

@@ -24,6 +24,8 @@ PAGE_BYTES = 4 * 1024 * 1024
 MAX_CURSOR_BYTES = 60_000
 # How long `follow=False` waits for nodes without any progress, in seconds.
 MAX_WAIT = 60.0
+# Progress dips when a shard misses a poll. If it stays lower for this many seconds, the work has started again.
+RESTART_DELAY = 10.0
 # The stages of catching up, as the flags of the next request.
 FOLLOWING, STARTING, CATCHING_UP = 0, STRICT, STRICT | RETRY
 
@@ -82,6 +84,7 @@ class BaseChanges:
         self._stage = FOLLOWING if follow else STARTING
         self._calls = 0
         self._progress, self._give_up_at = -1, math.inf
+        self._progress_seen_at = -math.inf
         self._poll_at = -math.inf
         self._has_ended = False
         self._in_use = threading.Lock()
@@ -139,9 +142,12 @@ class BaseChanges:
         status = self._latest.catch_up
         if self._follow or status is None or not status.waiting_for:
             return
-        if status.progress > self._progress:
-            self._progress, self._give_up_at = status.progress, monotonic() + MAX_WAIT
-        elif monotonic() >= self._give_up_at:
+        now, has_advanced = monotonic(), status.progress > self._progress
+        if status.progress >= self._progress or now >= self._progress_seen_at + RESTART_DELAY:
+            self._progress, self._progress_seen_at = status.progress, now
+        if has_advanced:
+            self._give_up_at = now + MAX_WAIT
+        elif now >= self._give_up_at:
             self._progress = -1
             nodes = ", ".join(status.waiting_for)
             raise Unavailable(f"acknowledged writes could be missing without {nodes}: bring them back, and try again")

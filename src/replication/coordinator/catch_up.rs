@@ -16,7 +16,7 @@ use sloop_wire::timeouts::CHANGE_READ_TIMEOUT;
 use sloop_wire::types::{Instant, NodeId};
 
 use super::context::RequestContext;
-use super::coverage::Coverage;
+use super::coverage::{Coverage, Holders};
 use crate::changes::{Barrier, ChangeCursor, Proof};
 use crate::peer::{Gather, Gathered, PeerRequest, PeerResponse, PeerResult};
 use crate::state::ShardState;
@@ -39,6 +39,7 @@ pub(super) enum Step {
 #[derive(Debug)]
 pub(super) struct Poll {
     partitions: Vec<Partition>,
+    holders: Holders,
     /// The members whose logs were read or, if the cursor reads none, that are reachable.
     responsive: BTreeSet<NodeId>,
     /// Whether every log was read.
@@ -87,8 +88,14 @@ pub(super) fn advance(
     }
     let first = Cursor::start(cx.state.ring, prefix);
     let next = |partition: &Partition| first.clone().skip_to(partition.0 + 1).partition();
+    let partitions = Vec::from_iter(std::iter::successors(first.partition(), next));
+    let mut holders = Holders::new();
+    for layout in cx.state.view.write_layouts() {
+        holders.extend(partitions.iter().map(|&partition| ((layout.id(), partition), layout.holders(partition))));
+    }
     let mut poll = Box::new(Poll {
-        partitions: std::iter::successors(first.partition(), next).collect(),
+        partitions,
+        holders,
         responsive,
         has_all_logs,
         topologies: BTreeMap::new(),
@@ -171,7 +178,7 @@ impl Poll {
     }
 
     fn coverage<'a>(&'a self, state: &'a ShardState) -> Coverage<'a> {
-        Coverage { view: &state.view, reports: &self.reports }
+        Coverage { view: &state.view, reports: &self.reports, known_holders: &self.holders }
     }
 
     /// Returns the nodes whose writes reach the reader. Without logs these are all, since its reads need a majority.

@@ -10,17 +10,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_hedging::peers::PeerCore;
-use sloop_wire::ring::Partition;
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
 use crate::peer::Gathered;
 use crate::quorum::Quorums;
 use crate::ring::{Layout, View};
 
+/// The [`Layout::holders`] of some partitions, which are costly to compute.
+pub(super) type Holders = BTreeMap<(LayoutId, Partition), Vec<NodeId>>;
+
 /// What the shards have gathered.
 pub(super) struct Coverage<'a> {
     pub(super) view: &'a View,
     pub(super) reports: &'a BTreeMap<PeerCore, Gathered>,
+    pub(super) known_holders: &'a Holders,
 }
 
 impl Coverage<'_> {
@@ -72,7 +76,8 @@ impl Coverage<'_> {
 
     /// Returns the nodes that may have acknowledged a write that some replica lacks.
     fn holders(&self, layout: &Layout, partition: Partition) -> Vec<NodeId> {
-        let mut holders = layout.holders(partition);
+        let known = self.known_holders.get(&(layout.id(), partition));
+        let mut holders = known.cloned().unwrap_or_else(|| layout.holders(partition));
         for member in self.view.members.iter().filter(|member| !member.is_removed) {
             if !self.view.has_cleaned_up(member.node) && !holders.contains(&member.node) {
                 holders.push(member.node);
@@ -127,7 +132,7 @@ mod tests {
         let report = Gathered { fallbacks: up.clone(), replicas: up.clone(), copies: 0 };
         let reporters = if has_gathered { &up[..] } else { &[] };
         let reports = reporters.iter().map(|node| ((*node, CoreId(0)), report.clone())).collect();
-        let coverage = Coverage { view: &view, reports: &reports };
+        let coverage = Coverage { view: &view, reports: &reports, known_holders: &Holders::new() };
         let witnesses = up.into_iter().collect();
         (0..16).any(|partition| coverage.can_escape(&view.layout, Partition(partition), &witnesses))
     }

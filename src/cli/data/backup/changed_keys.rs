@@ -55,6 +55,8 @@ pub(super) struct ChangedKeyReader {
     pub(super) cursor: String,
     /// The R for reading the keys.
     pub(super) quorum: u8,
+    /// Whether the cluster has proven that no key is missing.
+    pub(super) is_proven: bool,
     is_caught_up: bool,
 }
 
@@ -63,7 +65,15 @@ impl ChangedKeyReader {
         let mut feed = client.changes(prefix.to_vec()).after(cursor.clone()).without_values();
         feed.catch_up();
         let catch_up = CatchUp::default();
-        ChangedKeyReader { client: client.clone(), feed, catch_up, cursor, quorum: 0, is_caught_up: false }
+        ChangedKeyReader {
+            client: client.clone(),
+            feed,
+            catch_up,
+            cursor,
+            quorum: 0,
+            is_proven: false,
+            is_caught_up: false,
+        }
     }
 
     /// Returns the distinct keys of the next round, or `None` once it has caught up.
@@ -88,6 +98,7 @@ impl ChangedKeyReader {
             }
             self.cursor = page.cursor;
             self.quorum = page.quorum;
+            self.is_proven = page.is_proven;
         }
         // In the order of their names, a batch that has grown on small values could meet only large ones.
         let mut keys = Vec::from_iter(keys);

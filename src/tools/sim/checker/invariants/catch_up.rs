@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_replication::causality::Context;
 use sloop_replication::io::Mutation;
+use sloop_replication::quorum::Quorums;
 use sloop_replication::ring::Layout;
 use sloop_wire::message::{Outcome, ReadResult, Reply};
 use sloop_wire::types::{Dot, Key};
@@ -39,6 +40,8 @@ struct AckedWrite {
     acked_at: Instant,
     required: u8,
     is_full: bool,
+    /// Whether its quorum was at least the default of the layout that was in use when it was acknowledged.
+    meets_default: bool,
 }
 
 impl Invariant for CatchUp {
@@ -80,7 +83,9 @@ impl CatchUp {
             && !call.is_local()
         {
             let (required, is_full) = (written.quorum.required, model.is_replica_acknowledged(call, written));
-            let write = AckedWrite { started_at: call.started_at, acked_at: now, required, is_full };
+            let quorums = model.nodes[call.node].view.as_ref().map(|view| Quorums::of(&view.layout));
+            let meets_default = quorums.is_some_and(|quorums| required >= quorums.w);
+            let write = AckedWrite { started_at: call.started_at, acked_at: now, required, is_full, meets_default };
             self.acked.entry(call.key().clone()).or_default().entry(written.dot).or_insert(write);
         }
     }
@@ -171,8 +176,9 @@ impl CatchUp {
             };
             let lost_copies = model.nodes.iter().filter(|node| has_lost_copy(node)).count();
             let is_durable = lost_copies == 0 || (write.is_full && lost_copies < write.required.into());
+            let has_same_layout = model.changed_at < write.started_at && !model.is_changing();
             if write.acked_at < asked_at
-                && Some(write.required) >= default_w
+                && (Some(write.required) >= default_w || (write.meets_default && has_same_layout))
                 && is_durable
                 && !model.keys[key].purged.contains(&dot)
             {

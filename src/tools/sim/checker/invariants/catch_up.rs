@@ -80,11 +80,15 @@ impl CatchUp {
     fn on_received(&mut self, model: &Model, now: Instant, call: &Call, outcome: &Outcome) {
         if let Ok(Reply::Write(written)) = outcome
             && !call.is_linearizable()
-            && !call.is_local()
         {
             let (required, is_full) = (written.quorum.required, model.is_replica_acknowledged(call, written));
             let quorums = model.nodes[call.node].view.as_ref().map(|view| Quorums::of(&view.layout));
-            let meets_default = quorums.is_some_and(|quorums| required >= quorums.w);
+            let is_local = |quorums: Quorums| quorums.is_local_write(call.request.options().quorum);
+            let meets_default =
+                quorums.is_some_and(|it| if is_local(it) { it.has_local_writes } else { required >= it.w });
+            if call.is_local() && !meets_default {
+                return;
+            }
             let write = AckedWrite { started_at: call.started_at, acked_at: now, required, is_full, meets_default };
             self.acked.entry(call.key().clone()).or_default().entry(written.dot).or_insert(write);
         }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::BytesMut;
 use sloop_replication::admission::queueing_delay::QueueingDelay;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
-use sloop_wire::handshake::{Handshake, HandshakeReply, SUPPORTED_VERSIONS, Token, Welcome, encode_handshake_reply};
+use sloop_wire::handshake::{
+    Features, Handshake, HandshakeReply, SUPPORTED_VERSIONS, Token, Welcome, encode_handshake_reply,
+};
 use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, ServerError};
 use sloop_wire::transfer::{UploadTracker, encode_progress, partial_frame};
 use sloop_wire::types::{CoreId, Instant, NodeId};

@@ -122,7 +122,7 @@ pub(super) async fn next_page(client: &Client, feed: &mut Changes, follow: bool)
 /// Adds the names of the nodes that are down, if there are any, to an error.
 pub(super) async fn name_down_nodes(client: &Client, error: CliError) -> CliError {
     match down_nodes(client).await {
-        Some(nodes) => error.with_hint(&format!("These nodes are down: {nodes}")),
+        Some(nodes) => error.with_hint(format!("These nodes are down: {nodes}")),
         None => error,
     }
 }

@@ -4,6 +4,7 @@
 //! The guarantees have two exceptions, both for a write that has not reached half of its replicas: one of its copies is
 //! destroyed, or a new replica copies it without logging it.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_replication::causality::Context;
@@ -54,8 +55,8 @@ impl Invariant for CatchUp {
                 let Mutation::Merge { incoming, merged, .. } = &append.mutation else { return Ok(()) };
                 let lasting = self.lasting.entry(append.key.clone()).or_default();
                 for version in incoming.as_slice() {
-                    if !self.created_at.contains_key(&version.dot) {
-                        self.created_at.insert(version.dot, now);
+                    if let Entry::Vacant(created_at) = self.created_at.entry(version.dot) {
+                        created_at.insert(now);
                         if version.value.is_some() && version.expires_at().is_none() && version.field().is_none() {
                             lasting.insert(version.dot);
                         }

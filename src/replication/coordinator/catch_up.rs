@@ -25,7 +25,7 @@ use crate::state::verdict::Verdict;
 
 /// Number of polls for which a consumer that could catch up waits nevertheless, for the remaining replicas. They make
 /// up for lost logs, and for writes that a new replica has copied without logging them.
-const MAX_PATIENT_POLLS: u8 = 50;
+const MAX_PATIENT_POLLS: u8 = 20;
 
 /// What follows a page that has reached the ends of the logs.
 #[derive(Debug)]
@@ -69,14 +69,23 @@ pub(super) fn advance(
     has_all_logs: bool,
 ) -> Step {
     let mut barrier = cursor.barrier.take().unwrap_or_else(|| new_barrier(cx));
-    let is_witnessed = cursor.members.iter().all(|(node, member)| !member.is_witness || responsive.contains(node));
-    for member in cursor.members.values_mut() {
-        member.is_witness = false;
+    let mut unread = Vec::new();
+    for (node, member) in &mut cursor.members {
+        member.is_witness &= barrier.proof.is_some() && !responsive.contains(node);
+        if member.is_witness {
+            unread.push(*node);
+        }
+    }
+    // Under load, most pages may lack some log, so only a witness that is unreachable calls for another proof.
+    if !unread.is_empty() && unread.iter().all(|node| is_reachable(cx.state, *node)) {
+        cursor.barrier = Some(barrier);
+        let waiting_for = unread.into_iter().map(|node| cx.state.view.node_name(node)).collect();
+        return Step::Reply(CatchUpStatus { waiting_for, ..CatchUpStatus::default() });
     }
     if let Some(proof) = barrier.proof.take()
-        && is_witnessed
+        && unread.is_empty()
     {
-        if proof.is_total && !barrier.is_stale && has_all_logs {
+        if proof.is_total && !barrier.is_stale {
             cursor.forget_losses();
         }
         if cursor.has_losses() && !barrier.is_stale {
@@ -217,5 +226,9 @@ impl Poll {
 /// Returns the members that a request without logs asks.
 pub(super) fn reachable_members(state: &ShardState) -> BTreeSet<NodeId> {
     let nodes = state.view.members.iter().filter(|member| !member.is_removed).map(|member| member.node);
-    nodes.filter(|node| *node == state.view.me || state.node_verdict(*node) < Verdict::Silent).collect()
+    nodes.filter(|node| is_reachable(state, *node)).collect()
+}
+
+fn is_reachable(state: &ShardState, node: NodeId) -> bool {
+    node == state.view.me || state.node_verdict(node) < Verdict::Silent
 }

@@ -12,6 +12,7 @@ use sloop_client::{ClientConfig, WriteResult};
 use super::change_feed;
 use super::test_cluster::TestCluster;
 use crate::command::Finished;
+use crate::harness::eventually;
 use crate::machine::runtime;
 
 const KEYS: usize = 60;
@@ -131,7 +132,10 @@ fn incremental_backup_has_the_writes_of_a_backlog() {
     cluster.sloop(0, &["backup", "create", &monday]).ok();
     delay(&cluster, holders[1], 3_000);
     delay(&cluster, holders[2], 3_000);
-    assert!(write(&cluster, holders[0], "new").iter().any(|written| written.quorum.fallbacks > 0));
+    eventually("fallbacks stand in for the slow disks", || {
+        write(&cluster, holders[0], "old").iter().any(|written| written.quorum.fallbacks > 0)
+    });
+    write(&cluster, holders[0], "new");
     cluster.sloop(holders[1], &["backup", "create", &tuesday, "--since", &monday]).ok();
     assert_has_new_values(&read_backup(&tuesday));
 }

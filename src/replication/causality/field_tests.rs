@@ -266,7 +266,7 @@ fn value_of_a_put_keeps_its_own_ttl_and_goes_once_it_has_expired() {
 fn restored_ttl_applies_per_field() {
     let [mut a] = replicas();
     a.patch(10, "a=1 n+1 until:50 per-field");
-    assert!(a.versions.as_slice().iter().all(|version| version.marker().is_none()));
+    assert!(a.versions.as_slice().iter().all(|version| version.key_ttl().is_none()));
     a.patch(20, "b=1 n+1 until:100");
     assert_eq!([a.get(49), a.get(50), a.get(100)], ["a=1 b=1 n=2", "b=1 n=2", ""]);
 }

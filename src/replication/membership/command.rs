@@ -6,7 +6,6 @@ use std::sync::Arc;
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
-use crate::codec::auth::sha256;
 use crate::ids::ClusterVersion;
 use crate::ring::ReplicationConfig;
 
@@ -117,8 +116,7 @@ impl Plan {
     pub fn revision(&self) -> String {
         let Plan { current, pending, staged, next_replication, loads, without_majority, lost, .. } = self;
         let text = format!("{:?}", (current, pending, staged, next_replication, loads, without_majority, lost));
-        let hash = sha256(text.as_bytes())[..8].iter().fold(0, |hash: u64, byte| (hash << 8) | u64::from(*byte));
-        format!("{hash:016x}")
+        format!("{:016x}", seahash::hash(text.as_bytes()))
     }
 }
 

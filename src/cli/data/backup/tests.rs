@@ -525,17 +525,14 @@ async fn broken_chain_restores_nothing() {
 
 #[tokio::test]
 async fn incremental_backup_rejects_unsuitable_parents() {
-    let (node, client) = start_node().await;
+    let (_node, client) = start_node().await;
     let dir = tempfile::tempdir().unwrap();
     let [full, carts, weak, old, new] = ["full", "carts", "weak", "old", "new"].map(|name| dir.path().join(name));
     create(&client, &full).await.unwrap();
     create_with(&client, &carts, &["--prefix", "cart:"]).await.unwrap();
     create_with(&client, &weak, &["--skip-unreadable"]).await.unwrap();
-    // The first requests ask for the cluster's ID and time.
-    node.inject(Fault::None).await;
-    node.inject(Fault::None).await;
-    node.inject(Fault::Reject(ServerError::ChangesDisabled { reason: "off".into() })).await;
-    create(&client, &old).await.unwrap();
+    // A backup of a cluster without a change feed has no comment.
+    fs::write(&old, compress(&decompress(&full))).unwrap();
 
     for (parent, reason) in [(&carts, "has the prefix \"cart:\""), (&weak, "has no cursor"), (&old, "has no cursor")] {
         let error = create_since(&client, &new, parent).await.unwrap_err().message;

@@ -81,7 +81,10 @@ async fn overview_returns_history_since_a_time() {
     let later = server.get("/admin/live?since=2000").await.json();
     assert_eq!(
         later["history"],
-        json!([{"t": 4_000, "rates": {"reads": 21.0}, "times": {}, "nodes": {"node-a": [21.0, null, null, 0]}}])
+        json!([{
+            "t": 4_000, "rates": {"reads": 21.0}, "times": {}, "nodes": {"node-a": [21.0, null, null]},
+            "attempts": {"node-a": 0}
+        }])
     );
     assert_eq!(server.get("/admin/live?since=yesterday").await.status, StatusCode::BAD_REQUEST);
 }

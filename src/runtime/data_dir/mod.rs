@@ -320,7 +320,7 @@ pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), DataDirE
     let tmp_path = path.with_extension("tmp");
     let write = || -> io::Result<()> {
         let mut file = File::create(&tmp_path)?;
-        // `sloop migrate` may run as root. Others cannot change the owner, and need not.
+        // `sloop migrate` may run as root. Others cannot give a file away, and need not.
         if let Ok(old) = fs::metadata(path) {
             let _ = std::os::unix::fs::fchown(&file, Some(old.uid()), Some(old.gid()));
         }

@@ -7,6 +7,7 @@ use std::time::UNIX_EPOCH;
 
 use rustix::process::{Pid, Signal, kill_process};
 use sloop_client::ClientConfig;
+use sloop_wire::limits::MAX_BATCH_KEYS;
 
 use crate::command::{Finished, Run, sloop};
 use crate::harness::{NodeBuilder, TestNode, eventually};
@@ -84,7 +85,12 @@ fn killed_backup_leaves_no_file() {
 fn changes_that_are_stopped_before_catching_up_are_not_a_complete_dump() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&FEED);
-    fill(&node);
+    // These take several pages, so the first cannot be the last.
+    runtime().block_on(async {
+        let client = sloop_client::Client::connect(node.addr.to_string()).await.unwrap();
+        let written = client.put_many((0..3 * MAX_BATCH_KEYS).map(|key| (format!("item:{key}"), "x".repeat(200))));
+        assert!(written.await.iter().all(Result::is_ok));
+    });
     let mut changes = node.command(&["changes", "--follow"]);
     let mut changes = changes.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(changes.stdout.take().unwrap()).lines().map(Result::unwrap);

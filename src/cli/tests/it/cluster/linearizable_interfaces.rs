@@ -99,7 +99,8 @@ fn restore_gives_saved_values_higher_revisions() {
 
     let changed = revision(1, &["put", "=leader", "bob", "--if-revision", &saved.to_string()]);
     cluster.sloop(2, &["del", "--prefix", "=c", "--yes", "--quorum", "2"]).ok();
-    assert_eq!(cluster.sloop(0, &["backup", "restore", dir, "--yes"]).ok(), "2 keys: 2 written, 0 unchanged\n");
+    let output = cluster.sloop(0, &["backup", "restore", dir, "--yes"]).ok();
+    assert_eq!(output, "2 keys: 2 written, 0 unchanged; 1 had other values, which were replaced\n");
     assert!(saved < changed && changed < revision(2, &["get", "=leader", "--revision"]));
     assert_eq!(cluster.sloop(1, &["get", "=leader"]).ok(), "ann");
     assert_eq!(cluster.sloop(1, &["add", "=count"]).ok(), "8\n");

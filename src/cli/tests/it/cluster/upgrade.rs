@@ -117,6 +117,12 @@ fn upgrade_and_downgrade_fail_no_request() {
         assert_eq!(loaded.version(0), old_version);
     }
 
+    // A copy needs no new format.
+    let line = r#"{"key":"copy","siblings":[{"value":"2"},{"value":"1"},{"counter":"n","value":"3"}]}"#;
+    let dump = loaded.cluster.path("dump");
+    std::fs::write(&dump, format!("{{\"sloop\":\"dump\",\"format\":1}}\n{line}\n{{\"keys\":1}}\n")).unwrap();
+    loaded.cluster.sloop(0, &["load", "--file", dump.to_str().unwrap()]).ok();
+    assert!(loaded.cluster.sloop(1, &["dump", "--prefix", "copy"]).ok().contains(line));
     loaded.cluster.admin(0, &["finalize-upgrade", "--yes"]);
     eventually("all nodes use the new formats", || (0..3).all(|index| loaded.version(index) == ClusterVersion::LATEST));
     loaded.cluster.set_flags(&change_feed::FLAGS);

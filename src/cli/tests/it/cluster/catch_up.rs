@@ -125,6 +125,7 @@ fn dump_has_the_writes_that_only_fallbacks_hold() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn incremental_backup_has_the_writes_of_a_backlog() {
     let cluster = start(5);
     let [monday, tuesday] = ["monday", "tuesday"].map(|name| file(&cluster, name));

@@ -24,9 +24,15 @@ impl LateWrites {
     }
 
     /// Stores a hint for a write that has an RPC in flight. A hint that also stands for earlier writes is not held.
-    pub(super) fn store_hint(&mut self, state: &mut ShardState, write @ (_, target): LateWrite, key: &Key) {
+    pub(super) fn store_hint(
+        &mut self,
+        state: &mut ShardState,
+        write @ (_, target): LateWrite,
+        key: &Key,
+        counted: bool,
+    ) {
         let is_new = !state.hints.contains(target, key);
-        if let Some(lsn) = state.store_hint(target, key.clone(), false)
+        if let Some(lsn) = state.store_hint(target, key.clone(), counted)
             && is_new
         {
             let held = HintDelivery { target, key: key.clone(), lsn };

@@ -182,8 +182,14 @@ impl Replication {
         let write = self.quorum.write_for(replica);
         if write.in_flight == 0 && write.status == WriteStatus::Pending {
             write.status = WriteStatus::Hinted;
-            cx.state.store_hint(replica, self.write.spec.key.clone(), false);
+            self.store_hint(cx.state, replica);
         }
+    }
+
+    /// Stores a hint for a replica that lacks the write. A coordinator that counts as a fallback must keep it even if
+    /// hints are off, because its first hint may be for the same replica as that of another fallback.
+    fn store_hint(&self, state: &mut ShardState, replica: NodeId) {
+        state.store_hint(replica, self.write.spec.key.clone(), self.quorum.is_fallback);
     }
 
     /// Takes the fallback whose index `pick` returns from the reachable ones that have not been tried yet. A local
@@ -311,12 +317,12 @@ impl Replication {
             cx.set_timer(STRAGGLER_TIMEOUT);
             return Progress::Pending;
         }
-        let key = &self.write.spec.key;
+        let (key, counted) = (&self.write.spec.key, self.quorum.is_fallback);
         for replica in self.quorum.unacknowledged_replicas() {
             if self.quorum.write_for(replica).in_flight > 0 {
-                cx.shared.late_writes.store_hint(cx.state, (cx.reply_to.requester, replica), key);
+                cx.shared.late_writes.store_hint(cx.state, (cx.reply_to.requester, replica), key, counted);
             } else {
-                cx.state.store_hint(replica, key.clone(), false);
+                self.store_hint(cx.state, replica);
             }
         }
         Progress::Done
@@ -338,7 +344,7 @@ impl Replication {
             self.mark_replied(cx.now());
         }
         for replica in self.quorum.mark_unsent_as_hinted() {
-            cx.state.store_hint(replica, self.write.spec.key.clone(), false);
+            self.store_hint(cx.state, replica);
         }
         if self.quorum.is_in_flight() { Progress::Pending } else { Progress::Done }
     }

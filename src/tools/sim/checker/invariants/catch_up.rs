@@ -14,6 +14,7 @@ use sloop_replication::ring::Layout;
 use sloop_wire::message::{Outcome, ReadResult, Reply};
 use sloop_wire::types::{Dot, Key};
 
+use super::staleness::is_hidden;
 use super::{
     Call, CheckResult, Coverage, CoveragePoint, Instant, Invariant, Model, NodeModel, Observation, fail_on_key,
 };
@@ -30,6 +31,8 @@ pub(super) struct CatchUp {
     moved_early: BTreeSet<Dot>,
     /// The consumer's last get of each key and when it started. The result is `None` if the key was unreadable.
     copy: BTreeMap<Key, (Instant, Option<ReadResult>)>,
+    /// The writes that the last get of each key could lack, because garbage collection was hiding the key.
+    hidden: BTreeMap<Key, BTreeSet<Dot>>,
     /// When the consumer last started without a cursor.
     started_at: Instant,
     checked_sloppy_writes: usize,
@@ -102,6 +105,9 @@ impl CatchUp {
                 self.started_at = now;
             }
             FeedEvent::Read { key, started_at, found } => {
+                let dots = self.acked.get(key).into_iter().flat_map(BTreeMap::keys).copied();
+                let hidden = dots.filter(|dot| found.is_some_and(|found| hides(model, key, found, *dot))).collect();
+                self.hidden.insert(key.clone(), hidden);
                 self.copy.insert(key.clone(), (started_at, found.cloned()));
             }
             FeedEvent::Ingested { node, key } => {
@@ -129,7 +135,7 @@ impl CatchUp {
             }
             FeedEvent::Dumped { key, asked_at, found } => {
                 for dot in self.required_writes(model, key, asked_at) {
-                    if !covers(model, key, found, dot) {
+                    if !covers(model, key, found, dot) && !hides(model, key, found, dot) {
                         return fail_on_key(key, format!("a get after a barrier misses {dot}"));
                     }
                 }
@@ -157,7 +163,7 @@ impl CatchUp {
         }
         for dot in required.into_iter().filter(|dot| !self.moved_early.contains(dot)) {
             let is_reflected = match found {
-                Some(found) => covers(model, key, found, dot),
+                Some(found) => covers(model, key, found, dot) || self.hidden[key].contains(&dot),
                 // The listing has omitted the key, which is right if it had no value.
                 None => {
                     self.created_at.get(&dot) <= Some(&self.started_at)
@@ -200,6 +206,11 @@ fn has_half(model: &Model, layout: &Layout, key: &Key, dot: Dot, except: Option<
     let replicas = layout.replicas(model.ring.partition(key)).filter_map(|id| model.index_of(id));
     let copies = replicas.filter(|index| Some(*index) != except && model.nodes[*index].has_seen(key, dot));
     copies.count() >= layout.replica_count().div_ceil(2)
+}
+
+fn hides(model: &Model, key: &Key, found: &ReadResult, dot: Dot) -> bool {
+    let returned = || Context::decode(&found.context, model.config.context_key, key).expect("a node has issued it");
+    found.siblings.is_empty() && is_hidden(model, key, &returned(), dot, found.quorum.n)
 }
 
 fn covers(model: &Model, key: &Key, found: &ReadResult, dot: Dot) -> bool {

@@ -10,7 +10,7 @@ use sloop_replication::ids::ClusterVersion;
 use sloop_replication::io::Input;
 use sloop_replication::ring::{ClusterClock, Layout, Member, View};
 use sloop_replication::shard::ShardConfig;
-use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
+use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{Features, Limits, SUPPORTED_VERSIONS, Welcome};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Outcome, RingMap, ServerError, validate_batch};
@@ -200,7 +200,7 @@ impl Backend {
             salt: cores.salt,
             partitions: DEFAULT_PARTITIONS,
             limits: Limits {
-                request_bytes: MAX_RESPONSE_FRAME_BYTES as u32,
+                request_bytes: MAX_REQUEST_FRAME_BYTES as u32,
                 response_bytes: MAX_RESPONSE_FRAME_BYTES as u32,
                 in_flight: 64,
             },

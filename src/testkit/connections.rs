@@ -159,7 +159,11 @@ fn answer_handshake(handshake: &Handshake, token: &Token, welcome: Welcome) -> H
         Some(_) if handshake.token != *token => Err(ServerError::Unauthorized),
         Some(version) => {
             let core = handshake.core.filter(|core| core.0 < welcome.cores).unwrap_or(CoreId(0));
-            Ok(Welcome { version, core, features: welcome.features.intersection(handshake.features), ..welcome })
+            let (features, mut limits) = (welcome.features.intersection(handshake.features), welcome.limits);
+            if features.contains(Features::COPIES) {
+                limits.request_bytes = limits.response_bytes;
+            }
+            Ok(Welcome { version, core, features, limits, ..welcome })
         }
     }
 }

@@ -65,7 +65,7 @@ impl Node {
 
     fn read(&mut self, max_bytes: u8) {
         let query = LogQuery { prefix: Bytes::new(), from: Some(self.position), max_bytes: max_bytes.into() };
-        let page = self.log.read(&query);
+        let page = self.log.read(&query).expect("the files are in memory");
         self.position = page.blocks.last().map_or(page.start, |block| block.end);
         for unread in &mut self.unread {
             for key in page.blocks.iter().flat_map(|block| &block.keys) {

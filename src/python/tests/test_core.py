@@ -129,7 +129,7 @@ def test_dead_connection_is_detected_quickly(size, seconds):
 
 def test_change_feed_leaves_a_shared_connection_early():
     session = open_session()
-    get, feed = submit(session, _commands.get("a")), Exchange([_commands.changed_keys(b"", "")], 1000, 0.1, 0)
+    get, feed = submit(session, _commands.get("a")), Exchange([_commands.changed_keys(b"", "", 0)], 1000, 0.1, 0)
     session.submit(feed)
     due = 0
     while feed.remaining:
@@ -227,7 +227,7 @@ def test_failed_node_is_reconnected_after_a_backoff():
 
 
 def test_change_feed_has_a_standby_and_stays_with_it():
-    router, request = Router([Address("a", 7600)]), _commands.changed_keys(b"", "")
+    router, request = Router([Address("a", 7600)]), _commands.changed_keys(b"", "", 0)
     router.on_open(Target("a", 0), Address("a", 7600))
     router.on_ring(new_ring(down="b"), "a", 0)
     assert router.route(request, (), 0).target.node == "a"

@@ -16,7 +16,7 @@ const PROBE: &[u8] =
     b"return type(next(_ENV) or next(math) or next(string) or next(table) or next(redis)) .. ARGV[1]:len()";
 
 fuzz_target!(|source: &[u8]| {
-    // With stopped clocks, only the limit on instructions ends a loop.
+    // With stopped clocks, only the limit on checks ends a loop.
     let mut runner = ProgramRunner::new(Clocks { monotonic_time: Default::default, cpu_time: Default::default });
     let Some(reply) = eval(&mut runner, source) else { return };
     let (_, rest) = resp2::parse_frame(reply.clone()).unwrap_or_else(|error| panic!("{error}: {reply:?}"));

@@ -9,7 +9,8 @@ fn main() {
     }
     println!("cargo:rerun-if-changed=lua_config.h");
     // `lua_src` takes compiler flags only from the environment, which safe code can set only for a child process.
-    let flags = format!("{} -I. -DLUA_USER_H=<lua_config.h>", env::var("CFLAGS").unwrap_or_default());
+    // A fused multiply-add would make the remainder of floats depend on the CPU.
+    let flags = env::var("CFLAGS").unwrap_or_default() + " -I. -DLUA_USER_H=<lua_config.h> -ffp-contract=off";
     let script = env::current_exe().expect("the build script has a path");
     let status = Command::new(script).arg("compile").env("CFLAGS", flags).status().expect("the build script starts");
     assert!(status.success(), "cannot compile Lua");

@@ -3,7 +3,6 @@
 //! `sandbox.lua` has the allow list.
 
 use std::cell::Cell;
-use std::fmt::Write;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -23,8 +22,14 @@ use crate::reply::{
     put_verbatim,
 };
 
-const MAX_INSTRUCTIONS: u32 = 100_000;
 const MAX_CPU_TIME: Duration = Duration::from_millis(4);
+
+/// The number of instructions between two checks of the time, at the start of a run. `lua_config.h` lowers it as soon
+/// as a script has strings or tables that could make an instruction slow.
+const INSTRUCTIONS_PER_CHECK: u32 = 128;
+
+/// Ends a run even if the clocks stand still, as they do in the simulator.
+const MAX_CHECKS: u32 = 100_000;
 
 /// This much of that time starts only when the rest is found to be over. A pause of a virtual machine can count as CPU
 /// time, and must not stop a small script.
@@ -89,7 +94,7 @@ pub(crate) struct Sandbox {
 struct Limits {
     clocks: Clocks,
     is_in_last_slice: Cell<bool>,
-    instructions: Cell<u32>,
+    checks: Cell<u32>,
     cpu_deadline: Cell<Duration>,
     /// The monotonic time before which the CPU time cannot have run out.
     earliest_deadline: Cell<Duration>,
@@ -103,19 +108,18 @@ impl Limits {
 
     fn check(&self, lua: &Lua) -> mlua::Result<()> {
         let Clocks { monotonic_time, cpu_time } = self.clocks;
-        self.instructions.set(self.instructions.get().saturating_sub(1));
+        self.checks.set(self.checks.get().saturating_sub(1));
         if monotonic_time() > self.earliest_deadline.get() && cpu_time() > self.cpu_deadline.get() {
             self.start_slice(cpu_time(), LAST_SLICE);
             if self.is_in_last_slice.replace(true) || lua.used_memory() > MAX_IDLE_BYTES {
-                self.instructions.set(0);
+                self.checks.set(0);
             }
         }
-        if self.instructions.get() > 0 {
+        if self.checks.get() > 0 {
             return Ok(());
         }
         Err(raise(Error::unsupported(format!(
-            "the script was stopped at its limit of {MAX_INSTRUCTIONS} instructions or {MAX_CPU_TIME:?}, and has \
-             written nothing"
+            "the script was stopped at its limit of {MAX_CPU_TIME:?}, and has written nothing"
         ))))
     }
 }
@@ -130,12 +134,8 @@ impl Sandbox {
             lua.create_function(to_number)?,
         );
         let runner = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(helpers)?;
-        let (is_in_last_slice, instructions, cpu_deadline, earliest_deadline) = Default::default();
-        let limits = Rc::new(Limits { clocks, is_in_last_slice, instructions, cpu_deadline, earliest_deadline });
-        let shared = Rc::clone(&limits);
-        // One instruction can copy or compare all memory, so the limits are checked after each.
-        let triggers = HookTriggers::new().every_nth_instruction(1);
-        lua.set_global_hook(triggers, move |lua, _| shared.check(lua).map(|()| VmState::Continue))?;
+        let (is_in_last_slice, checks, cpu_deadline, earliest_deadline) = Default::default();
+        let limits = Rc::new(Limits { clocks, is_in_last_slice, checks, cpu_deadline, earliest_deadline });
         lua.set_memory_limit(MAX_IDLE_BYTES + MAX_BYTES)?;
         Ok(Sandbox { lua, runner, limits })
     }
@@ -155,14 +155,21 @@ impl Sandbox {
         execute: &mut Execute,
     ) -> mlua::Result<BytesMut> {
         let Sandbox { lua, runner, limits } = self;
-        limits.instructions.set(MAX_INSTRUCTIONS);
+        let shared = Rc::clone(limits);
+        let triggers = HookTriggers::new().every_nth_instruction(INSTRUCTIONS_PER_CHECK);
+        lua.set_global_hook(triggers, move |lua, _| shared.check(lua).map(|()| VmState::Continue))?;
+        limits.checks.set(MAX_CHECKS);
         limits.is_in_last_slice.set(false);
         limits.start_slice(started_at, MAX_CPU_TIME.saturating_sub(LAST_SLICE));
         let (keys, args) = (strings(lua, script.key.into_iter())?, strings(lua, script.args)?);
         // Fibonacci hashing gives consecutive times unrelated seeds.
         let seed = (micros.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16) as i64;
         let (has_succeeded, result) = lua.scope(|scope| {
-            let execute = scope.create_function_mut(|lua, args| call(lua, &args, execute))?;
+            // A command may copy a value that is much larger than the memory of the script.
+            let execute = scope.create_function_mut(|lua, args| {
+                limits.check(lua)?;
+                call(lua, &args, execute)
+            })?;
             runner.call::<(bool, Value)>((lua.create_string(script.source)?, keys, args, execute, seed))
         })?;
         if !has_succeeded {
@@ -257,11 +264,7 @@ fn cannot_use(what: &str) -> Error {
 
 /// Returns the SHA-1 of `bytes` in lower-case hexadecimal.
 pub(crate) fn sha1_hex(bytes: &[u8]) -> String {
-    let mut digest = String::new();
-    for byte in Sha1::digest(bytes) {
-        write!(digest, "{byte:02x}").expect("writing to a string succeeds");
-    }
-    digest
+    hex::encode(Sha1::digest(bytes))
 }
 
 /// Appends a number that has its own type in RESP3, and is a bulk string in RESP2.

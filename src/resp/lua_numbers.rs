@@ -5,7 +5,7 @@ use mlua::{Lua, Value};
 use crate::error::Error;
 use crate::reply::format_float;
 
-/// Implements `tonumber`. It is not in `sandbox.lua` because scripts call it in loops, where each instruction is slow.
+/// Implements `tonumber`.
 pub(crate) fn to_number(lua: &Lua, (value, base): (Value, Value)) -> mlua::Result<Value> {
     let base = if base.is_nil() { Some(10.0) } else { float(&to_number(lua, (base, Value::Nil))?) };
     let bad_argument = || mlua::Error::external(Error::new("ERR bad argument to 'tonumber'"));

@@ -1,6 +1,6 @@
 //! Rewrites the source of a script where the same text has another meaning in Lua 5.4 than in Redis's Lua 5.1.
 
-/// Returns a source for Lua 5.4 with the same line numbers. It needs the local `__modulo` of `sandbox.lua`.
+/// Returns a source for Lua 5.4 with the same line numbers. It needs the local `__divisor` of `sandbox.lua`.
 pub(crate) fn translate(mut source: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(source.len());
     let mut open_quote = None;
@@ -29,8 +29,9 @@ pub(crate) fn translate(mut source: &[u8]) -> Vec<u8> {
                 2 + long_bracket_len(comment).unwrap_or_else(line)
             }
             (None, [b'%', ..]) => {
-                out.extend_from_slice(b"%__modulo");
-                1
+                out.extend_from_slice(b"%__divisor^");
+                source = &source[1..];
+                continue;
             }
             (None, _) => long_bracket_len(source).unwrap_or(1),
         };

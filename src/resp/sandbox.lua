@@ -1,8 +1,8 @@
 -- Builds the environment of scripts, and returns the function that runs one. The environment behaves like the Lua 5.1
 -- of Redis, and rejects what it cannot imitate. script_tests.txt has the cases.
 --
--- A hook enforces the time limit between Lua instructions, so every C function here must finish quickly whatever its
--- arguments are. That rules out patterns. All shared tables are read-only, so that no state survives a run.
+-- A hook enforces the time limit between Lua instructions, so every C function here must take time in proportion to
+-- its data at most. That rules out patterns. All shared tables are read-only, so that no state survives a run.
 
 local unsupported, translate, sha1hex, to_number = ...
 local type, select, math, string, table = type, select, math, string, table
@@ -82,18 +82,13 @@ function string_metatable.__mul(a, b) return as_number(a) * as_number(b) end
 function string_metatable.__div(a, b) return as_number(a) / as_number(b) end
 function string_metatable.__pow(a, b) return as_number(a) ^ as_number(b) end
 function string_metatable.__unm(a) return -as_number(a) end
-string_metatable.__mod = nil
 
--- `translate` turns `a % b` into `a % modulo % b`, because Lua 5.4 rounds differently and fails if b is 0.
-local dividend_metatable = { __mod = function(dividend, b)
-  local a, b = as_number(dividend[1]), as_number(b)
-  if b ~= 0 and math_type(a) == "integer" and math_type(b) == "integer" then return a % b end
-  return a - a / b // 1 * b
-end }
-local modulo = setmetatable({}, {
-  __mod = function(a) return setmetatable({ a }, dividend_metatable) end, __newindex = reject_write,
+-- `translate` turns `a % b` into `a % divisor ^ b`, because Lua 5.4 fails if b is the integer 0.
+local divisor = setmetatable({}, {
+  __pow = function(_, b) return b == 0 and 0.0 or b end, __newindex = reject_write,
 })
-is_shared[modulo] = true
+is_shared[divisor] = true
+function string_metatable.__mod(a, b) return as_number(a) % divisor ^ as_number(b) end
 
 -- The math library
 
@@ -188,7 +183,9 @@ end
 function strings.rep(text, count)
   count = as_integer(count)
   if count > MAX_BYTE_STEPS then unsupported("more than " .. MAX_BYTE_STEPS .. " repetitions") end
-  return string.rep(as_string(text), count)
+  text = as_string(text)
+  -- The C function would loop without allocating.
+  return text == "" and text or string.rep(text, count)
 end
 
 function strings.find(text, part, first, is_plain)
@@ -459,13 +456,13 @@ local keys, arguments
 local function take_locals()
   local own_keys, own_arguments = keys, arguments
   keys, arguments = nil, nil
-  return environment, own_keys, own_arguments, modulo
+  return environment, own_keys, own_arguments, divisor
 end
 
 return function(source, ...)
   local script, problem = compiled[source]
   if not script then
-    local text = "local _ENV, KEYS, ARGV, __modulo = _ENV(); " .. translate(source)
+    local text = "local _ENV, KEYS, ARGV, __divisor = _ENV(); " .. translate(source)
     script, problem = load(in_pieces(text), "=user_script", "t", take_locals)
     if not script then
       raise_rejection(false, problem)

@@ -1,8 +1,10 @@
-//! Tests of scripts that need no node. The clocks stand still, so only the limit on instructions applies.
+//! Tests of scripts that need no node. The clocks stand still, so only the limit on checks applies.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sloop_wire::message::{EditResult, QuorumReport, ReadResult, Reply, Request, Sibling};
@@ -92,4 +94,59 @@ fn time_follows_the_clock() {
 #[test]
 fn number_is_the_message_of_an_error() {
     assert_eq!(eval(&mut runner(), &mut Client::new(1), "EVAL", "error(120 / 60)", NOW), "-ERR 2");
+}
+
+thread_local! {
+    static CLOCK_READS: Cell<u32> = const { Cell::new(0) };
+}
+
+/// Returns how often the time is checked during 1,000 iterations of `body`, which follow `setup`.
+fn checks_in_loop(runner: &mut ProgramRunner, setup: &str, body: &str) -> u32 {
+    let [without, with] = [0, 1_000].map(|steps| {
+        CLOCK_READS.set(0);
+        let source = format!("{setup} for i = 1, {steps} do {body} end return 1");
+        assert_eq!(eval(runner, &mut Client::new(1), "EVAL", &source, NOW), ":1", "{source}");
+        CLOCK_READS.get()
+    });
+    with.saturating_sub(without)
+}
+
+#[test]
+fn time_is_checked_more_often_when_instructions_can_be_slow() {
+    let monotonic_time = || {
+        CLOCK_READS.set(CLOCK_READS.get() + 1);
+        Duration::ZERO
+    };
+    let runner = || ProgramRunner::new(Clocks { monotonic_time, cpu_time: Default::default });
+    for (setup, body, min_checks) in [
+        ("local s = 'x' for i = 1, 19 do s = s .. s end", "local _ = s < s", 1_000),
+        ("local s = ('1234'):rep(100000)", "local _ = s == s", 1_000),
+        ("local s = ('x'):rep(2500)", "local _ = s .. s", 900),
+        ("local t = {} for i = 1, 70000 do t[i] = i end", "next(t)", 500),
+        ("local t for i = 1, 25000 do t = {t} end", "local _ = {}", 200),
+        ("", "redis.call('GET', KEYS[1])", 1_000),
+    ] {
+        let checks = checks_in_loop(&mut runner(), setup, body);
+        assert!(checks >= min_checks, "{setup}, {body}: {checks} checks");
+    }
+    let runner = &mut runner();
+    checks_in_loop(runner, "local s = ('x'):rep(20000)", "");
+    let checks = checks_in_loop(runner, "local sum = 0", "sum = sum + i");
+    assert!((1..=64).contains(&checks), "the next run has {checks} checks");
+}
+
+#[test]
+fn script_cannot_outlast_its_time() {
+    let time = || Duration::from_micros(100) * CLOCK_READS.replace(CLOCK_READS.get() + 1);
+    for source in [
+        "while true do end",
+        "while true do pcall(function() while true do end end) end",
+        "local function f() while true do xpcall(f, f) end end f()",
+        "while true do pcall(table.sort, {3, 2, 1}, function() while true do end end) end",
+    ] {
+        CLOCK_READS.set(0);
+        let runner = &mut ProgramRunner::new(Clocks { monotonic_time: time, cpu_time: time });
+        let reply = eval(runner, &mut Client::new(1), "EVAL", source, NOW);
+        assert!(reply.starts_with("-UNSUPPORTED") && CLOCK_READS.get() < 100, "{source}: {reply}");
+    }
 }

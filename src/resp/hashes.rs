@@ -75,7 +75,7 @@ fn add_float(out: &mut BytesMut, field: &[u8], amount: &[u8], value: Option<&Val
     encode_hash(&hash)
 }
 
-pub(crate) fn get<'a>(hash: &Hash<'a>, field: &[u8]) -> Option<&'a [u8]> {
+fn get<'a>(hash: &Hash<'a>, field: &[u8]) -> Option<&'a [u8]> {
     hash.iter().find(|[name, _]| *name == field).map(|[_, value]| *value)
 }
 

@@ -15,6 +15,7 @@ mod parser;
 mod glob;
 mod database;
 mod float;
+mod elements;
 mod value;
 mod contents;
 mod format;

@@ -1,7 +1,5 @@
 //! The commands that return a part of a value: GETRANGE, and the reads of a hash or a sorted set.
 
-use std::collections::BTreeMap;
-
 use bytes::{Bytes, BytesMut};
 use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::message::Outcome;
@@ -10,12 +8,11 @@ use sloop_wire::types::Value;
 use crate::database::checked_glob;
 use crate::error::Error;
 use crate::format::value;
-use crate::hashes::get;
 use crate::parser::{Args, keyword};
 use crate::reply::{Protocol, format_float, put_array, put_bulk, put_bulk_or_null, put_bulks, put_integer, put_map};
 use crate::sorted_sets;
 use crate::strings::{integer, scan_count, scan_cursor};
-use crate::value::{Hash, ValueType, decode_hash, decode_sorted_set, decode_string};
+use crate::value::{Hash, ValueType, decode_hash, decode_sorted_set, decode_string, hash_fields};
 
 /// Maximum length of the pattern of HSCAN or ZSCAN, which bounds the time for matching a value of any size.
 const MAX_PATTERN_BYTES: usize = 255;
@@ -52,15 +49,16 @@ impl Query {
     pub(crate) fn reply(&self, out: &mut BytesMut, protocol: Protocol, value: Option<&Value>) -> Result<(), Error> {
         let mut args = Args::new(&self.encoded, self.args);
         let hash = || decode_hash(value);
+        let get = |field| Ok::<_, Error>(hash_fields(value)?.get(field)?.map(|(_, [_, value])| value));
         match self.name {
             "getrange" | "substr" => {
                 let (start, end) = (integer(args.required()?)?, integer(args.required()?)?);
                 put_bulk(out, range(value.map(decode_string).transpose()?.unwrap_or_default(), start, end));
             }
-            "hget" => put_bulk_or_null(out, protocol, get(&hash()?, args.required()?)),
-            "hexists" => put_integer(out, get(&hash()?, args.required()?).is_some().into()),
-            "hstrlen" => put_integer(out, get(&hash()?, args.required()?).map_or(0, <[u8]>::len) as i64),
-            "hlen" => put_integer(out, hash()?.len() as i64),
+            "hget" => put_bulk_or_null(out, protocol, get(args.required()?)?),
+            "hexists" => put_integer(out, get(args.required()?)?.is_some().into()),
+            "hstrlen" => put_integer(out, get(args.required()?)?.map_or(0, <[u8]>::len) as i64),
+            "hlen" => put_integer(out, hash_fields(value)?.len() as i64),
             "hkeys" => put_bulks(out, hash()?.iter().map(|[field, _]| field)),
             "hvals" => put_bulks(out, hash()?.iter().map(|[_, value]| value)),
             "hgetall" => {
@@ -69,14 +67,13 @@ impl Query {
                 hash.as_flattened().iter().for_each(|element| put_bulk(out, element));
             }
             "hmget" => {
-                let hash: BTreeMap<_, _> = hash()?.into_iter().map(|[field, value]| (field, value)).collect();
-                let values: Vec<_> = args.map(|field| hash.get(field).copied()).collect();
-                if values.iter().flatten().map(|value| value.len()).sum::<usize>() > MAX_VALUE_BYTES {
+                let fields = hash_fields(value)?.get_many(args)?;
+                if fields.iter().flatten().map(|[_, value]| value.len()).sum::<usize>() > MAX_VALUE_BYTES {
                     return Err(Error::reply_too_large(MAX_VALUE_BYTES));
                 }
-                put_array(out, values.len());
-                for value in values {
-                    put_bulk_or_null(out, protocol, value);
+                put_array(out, fields.len());
+                for field in fields {
+                    put_bulk_or_null(out, protocol, field.map(|[_, value]| value));
                 }
             }
             "hscan" => {

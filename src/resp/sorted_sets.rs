@@ -7,12 +7,13 @@ use bytes::BytesMut;
 use sloop_wire::message::parse_integer;
 use sloop_wire::types::Value;
 
+use crate::elements::Elements;
 use crate::error::Error;
 use crate::float::{parse_bound, parse_score};
 use crate::parser::{Args, keyword};
 use crate::reply::{Protocol, put_array, put_bulk, put_bulk_or_null, put_integer, put_null_array, put_score};
 use crate::strings::integer;
-use crate::value::{Entry, SortedSet, ValueType, decode_sorted_set, encode_sorted_set};
+use crate::value::{Entry, SortedSet, ValueType, decode_sorted_set, encode_sorted_set, sorted_set_entries};
 
 /// Runs the write `name`, whose `args` follow its key. Appends its reply, and returns the key's new value.
 pub(crate) fn write(
@@ -50,7 +51,7 @@ pub(crate) fn write(
         _ => {
             let bounds = Bounds::parse(name == "zremrangebyscore", args.required()?, args.required()?)?;
             set = decode_sorted_set(value)?;
-            let positions = bounds.find(&set);
+            let positions = bounds.find(sorted_set_entries(value)?, usize::MAX)?;
             put_integer(out, set.drain(positions).len() as i64);
         }
     }
@@ -129,20 +130,21 @@ pub(crate) fn read(
     value: Option<&Value>,
 ) -> Result<(), Error> {
     match name {
-        "zcard" => put_integer(out, decode_sorted_set(value)?.len() as i64),
+        "zcard" => put_integer(out, sorted_set_entries(value)?.len() as i64),
         "zcount" => {
             let bounds = Bounds::parse(true, args.required()?, args.required()?)?;
-            put_integer(out, bounds.find(&decode_sorted_set(value)?).len() as i64);
+            put_integer(out, bounds.find(sorted_set_entries(value)?, usize::MAX)?.len() as i64);
         }
         "zscore" => {
-            let found = find(&decode_sorted_set(value)?, args.required()?);
-            put_score(out, protocol, found.map(|(_, score)| score));
+            let found = sorted_set_entries(value)?.get(args.required()?)?;
+            put_score(out, protocol, found.map(|(_, entry)| entry.score));
         }
         "zmscore" => {
-            let scores: BTreeMap<_, _> =
-                decode_sorted_set(value)?.iter().map(|entry| (entry.member, entry.score)).collect();
-            put_array(out, args.len());
-            args.for_each(|member| put_score(out, protocol, scores.get(member).copied()));
+            let entries = sorted_set_entries(value)?.get_many(args)?;
+            put_array(out, entries.len());
+            for entry in entries {
+                put_score(out, protocol, entry.map(|entry| entry.score));
+            }
         }
         "zrank" | "zrevrank" => {
             if args.len() > 2 {
@@ -150,11 +152,10 @@ pub(crate) fn read(
             }
             let member = args.required()?;
             let with_score = args.next().map(|arg| keyword(arg, &["withscore"]).ok_or(Error::SYNTAX)).transpose()?;
-            let mut set = decode_sorted_set(value)?;
-            if name == "zrevrank" {
-                set.reverse();
-            }
-            match (find(&set, member), with_score) {
+            let set = sorted_set_entries(value)?;
+            let len = set.len();
+            let rank = |position| if name == "zrevrank" { len - 1 - position } else { position };
+            match (set.get(member)?.map(|(position, entry)| (rank(position), entry.score)), with_score) {
                 (None, None) => put_bulk_or_null(out, protocol, None),
                 (None, Some(_)) => put_null_array(out, protocol),
                 (Some((rank, _)), None) => put_integer(out, rank as i64),
@@ -168,11 +169,6 @@ pub(crate) fn read(
         _ => range(out, protocol, name, args, value)?,
     }
     Ok(())
-}
-
-/// Returns the rank and the score of a member.
-fn find(set: &[Entry], member: &[u8]) -> Option<(usize, f64)> {
-    set.iter().position(|entry| entry.member == member).map(|rank| (rank, set[rank].score))
 }
 
 /// Runs ZRANGE, or one of the older commands that have some of its options in their names.
@@ -208,25 +204,24 @@ fn range(
             ));
         }
     };
-    let mut set = decode_sorted_set(value)?;
-    let entries = if order.is_some() {
-        let positions = bounds.find(&set);
-        let entries = &mut set[positions];
-        if is_reversed {
-            entries.reverse();
-        }
-        // A negative offset skips all entries, and a negative limit takes all.
-        let [offset, limit] = [offset, limit].map(|count| usize::try_from(count).unwrap_or(usize::MAX));
-        let entries = entries.get(offset..).unwrap_or_default();
-        &entries[..limit.min(entries.len())]
-    } else {
-        if is_reversed {
-            set.reverse();
-        }
-        &set[bounds.find(&set)]
+    // A negative offset skips all entries, and a negative limit takes all. Ranks have no offset.
+    let offset = if order.is_some() { usize::try_from(offset).unwrap_or(usize::MAX) } else { 0 };
+    let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+    let set = sorted_set_entries(value)?;
+    let found = bounds.find(set.clone(), if is_reversed { usize::MAX } else { offset.saturating_add(limit) })?;
+    let offset = offset.min(found.len());
+    let count = limit.min(found.len() - offset);
+    let first = match (is_reversed, bounds) {
+        (false, _) => found.start + offset,
+        (true, Bounds::Ranks(_)) => set.len() - found.end,
+        (true, Bounds::Scores(_)) => found.end - offset - count,
     };
+    let mut entries: Vec<_> = set.skip(first).take(count).collect::<Result<_, _>>()?;
+    if is_reversed {
+        entries.reverse();
+    }
     if with_scores {
-        put_with_scores(out, protocol, entries, protocol == Protocol::Resp3);
+        put_with_scores(out, protocol, &entries, protocol == Protocol::Resp3);
     } else {
         put_array(out, entries.len());
         entries.iter().for_each(|entry| put_bulk(out, entry.member));
@@ -268,19 +263,29 @@ impl Bounds {
         })
     }
 
-    /// Returns the positions of the entries that are within the bounds.
-    fn find(self, set: &[Entry]) -> Range<usize> {
-        let [start, end] = match self {
+    /// Returns the positions of the entries that are within the bounds. It may leave out all but the first `needed`.
+    fn find<'a>(self, set: Elements<'a, Entry<'a>>, needed: usize) -> Result<Range<usize>, Error> {
+        match self {
             Bounds::Ranks(ranks) => {
                 let len = set.len() as i64;
                 let [first, last] = ranks.map(|rank| if rank < 0 { rank + len } else { rank });
-                [first, last.saturating_add(1)].map(|position| position.clamp(0, len) as usize)
+                let [start, end] = [first, last.saturating_add(1)].map(|position| position.clamp(0, len) as usize);
+                Ok(start..end.max(start))
             }
-            Bounds::Scores([(min, excludes_min), (max, excludes_max)]) => [
-                set.partition_point(|entry| entry.score < min || (excludes_min && entry.score == min)),
-                set.partition_point(|entry| entry.score < max || (!excludes_max && entry.score == max)),
-            ],
-        };
-        start..end.max(start)
+            Bounds::Scores([(min, excludes_min), (max, excludes_max)]) => {
+                let (mut below, mut within) = (0, 0);
+                for entry in set {
+                    let score = entry?.score;
+                    if score > max || (excludes_max && score == max) || within == needed {
+                        break;
+                    } else if score < min || (excludes_min && score == min) {
+                        below += 1;
+                    } else {
+                        within += 1;
+                    }
+                }
+                Ok(below..below + within)
+            }
+        }
     }
 }

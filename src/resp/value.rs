@@ -14,8 +14,9 @@ use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::types::Value;
 
 use crate::database::too_long;
+use crate::elements::{Element, Elements};
 use crate::error::Error;
-use crate::parser::Args;
+use crate::parser::{take_bulk, take_length};
 use crate::reply::put_bulks;
 
 /// No UTF-8 text begins like this.
@@ -24,8 +25,11 @@ const MARKER: &[u8] = b"\xffsloop";
 /// Maximum number of fields in a hash, or of members in a sorted set.
 const MAX_ELEMENTS: usize = 1_024;
 
-/// The fields of a hash with their values, in the order of their creation.
-pub(crate) type Hash<'a> = Vec<[&'a [u8]; 2]>;
+/// A field of a hash, and its value.
+pub(crate) type Field<'a> = [&'a [u8]; 2];
+
+/// The fields of a hash, in the order of their creation.
+pub(crate) type Hash<'a> = Vec<Field<'a>>;
 
 /// Entries with different members, in ascending order.
 pub(crate) type SortedSet<'a> = Vec<Entry<'a>>;
@@ -35,6 +39,32 @@ pub(crate) type SortedSet<'a> = Vec<Entry<'a>>;
 pub(crate) struct Entry<'a> {
     pub(crate) score: f64,
     pub(crate) member: &'a [u8],
+}
+
+impl<'a> Element<'a> for Field<'a> {
+    #[inline]
+    fn parse(input: &mut &'a [u8]) -> Option<Self> {
+        Some([take_bulk(input)?, take_bulk(input)?])
+    }
+
+    fn name(&self) -> &'a [u8] {
+        self[0]
+    }
+}
+
+impl<'a> Element<'a> for Entry<'a> {
+    #[inline]
+    fn parse(input: &mut &'a [u8]) -> Option<Self> {
+        let ([score @ .., len], rest) = input.split_first_chunk::<9>()?;
+        *input = rest;
+        let len = if *len == u8::MAX { input.try_get_u32_le().ok()? as usize } else { usize::from(*len) };
+        let entry = Entry { score: f64::from_le_bytes(*score), member: input.split_off(..len)? };
+        (!entry.score.is_nan()).then_some(entry)
+    }
+
+    fn name(&self) -> &'a [u8] {
+        self.member
+    }
 }
 
 /// The Redis type of a value.
@@ -102,12 +132,18 @@ pub(crate) fn encode_string(text: &[u8]) -> Result<Value, Error> {
     Ok(Value::new(bytes).expect("the length was checked"))
 }
 
-/// Decodes a hash, which is empty if its key has no value.
+/// Returns the fields of a hash, which is empty if its key has no value.
+pub(crate) fn hash_fields(value: Option<&Value>) -> Result<Elements<'_, Field<'_>>, Error> {
+    let Some(value) = value else { return Ok(Elements::new(&[], 0)) };
+    let mut input = value.as_bytes().strip_prefix(MARKER).ok_or(Error::WRONG_TYPE)?;
+    match take_length(&mut input, b'*') {
+        Some(bulks) if bulks % 2 == 0 && bulks <= 2 * MAX_ELEMENTS => Ok(Elements::new(input, bulks / 2)),
+        _ => Err(Error::WRONG_TYPE),
+    }
+}
+
 pub(crate) fn decode_hash(value: Option<&Value>) -> Result<Hash<'_>, Error> {
-    let Some(value) = value else { return Ok(Hash::new()) };
-    let elements = value.as_bytes().strip_prefix(MARKER).and_then(Args::parse);
-    let mut elements = elements.filter(|elements| elements.len() <= 2 * MAX_ELEMENTS).ok_or(Error::WRONG_TYPE)?;
-    Ok(std::iter::from_fn(|| Some([elements.next()?, elements.next()?])).collect())
+    hash_fields(value)?.decode()
 }
 
 pub(crate) fn encode_hash(hash: &Hash) -> Result<Value, Error> {
@@ -118,28 +154,19 @@ pub(crate) fn encode_hash(hash: &Hash) -> Result<Value, Error> {
     Value::new(Bytes::copy_from_slice(&out)).map_err(|_| too_long("hash", out.len(), MAX_VALUE_BYTES))
 }
 
-/// Decodes a sorted set, which is empty if its key has no value.
-pub(crate) fn decode_sorted_set(value: Option<&Value>) -> Result<SortedSet<'_>, Error> {
-    let Some(value) = value else { return Ok(SortedSet::new()) };
-    value.as_bytes().strip_prefix(MARKER).and_then(parse_sorted_set).ok_or(Error::WRONG_TYPE)
+/// Returns the entries of a sorted set, which is empty if its key has no value.
+pub(crate) fn sorted_set_entries(value: Option<&Value>) -> Result<Elements<'_, Entry<'_>>, Error> {
+    let Some(value) = value else { return Ok(Elements::new(&[], 0)) };
+    let Some([b'z', low, high, input @ ..]) = value.as_bytes().strip_prefix(MARKER) else {
+        return Err(Error::WRONG_TYPE);
+    };
+    let count = usize::from(u16::from_le_bytes([*low, *high]));
+    if (1..=MAX_ELEMENTS).contains(&count) { Ok(Elements::new(input, count)) } else { Err(Error::WRONG_TYPE) }
 }
 
-fn parse_sorted_set(input: &[u8]) -> Option<SortedSet<'_>> {
-    let mut input = input.strip_prefix(b"z")?;
-    let count = input.try_get_u16_le().ok().map(usize::from).filter(|count| (1..=MAX_ELEMENTS).contains(count))?;
-    // ZADD usually adds one entry.
-    let mut set = SortedSet::with_capacity(count + 1);
-    for _ in 0..count {
-        let ([score @ .., len], rest) = input.split_first_chunk::<9>()?;
-        input = rest;
-        let len = if *len == u8::MAX { input.try_get_u32_le().ok()? as usize } else { usize::from(*len) };
-        let entry = Entry { score: f64::from_le_bytes(*score), member: input.split_off(..len)? };
-        if !set.last().map_or(!entry.score.is_nan(), |last| *last < entry) {
-            return None;
-        }
-        set.push(entry);
-    }
-    input.is_empty().then_some(set)
+pub(crate) fn decode_sorted_set(value: Option<&Value>) -> Result<SortedSet<'_>, Error> {
+    let set = sorted_set_entries(value)?.decode()?;
+    if set.is_sorted_by(|a, b| a < b) { Ok(set) } else { Err(Error::WRONG_TYPE) }
 }
 
 pub(crate) fn encode_sorted_set(set: &[Entry]) -> Result<Value, Error> {
@@ -168,6 +195,34 @@ pub(crate) fn encode_sorted_set(set: &[Entry]) -> Result<Value, Error> {
 mod tests {
     use super::*;
 
+    fn stored(bytes: &[u8]) -> Value {
+        Value::new(Bytes::copy_from_slice(bytes)).unwrap()
+    }
+
+    #[test]
+    fn lookups_find_only_whole_fields() {
+        let long = [b'x'; 100];
+        let hash: Hash = vec![[b"a", b"b"], [b"", b"\r\n$1\r\nb\r\n$1\r\nc"], [&long, b""], [b"b", &long]];
+        let value = encode_hash(&hash).unwrap();
+        let fields = hash_fields(Some(&value)).unwrap();
+        for (position, field) in hash.iter().enumerate() {
+            assert_eq!(fields.clone().get(field[0]), Ok(Some((position, *field))));
+        }
+        assert_eq!(fields.clone().get(b"c"), Ok(None));
+        let names = crate::Args::new(b"b c a b", 4);
+        assert_eq!(fields.get_many(names), Ok(vec![Some(hash[3]), None, Some(hash[0]), Some(hash[3])]));
+    }
+
+    #[test]
+    fn truncated_hash_is_rejected() {
+        let value = encode_hash(&vec![[b"a", &[b'x'; 10]], [b"b", &[b'y'; 100]]]).unwrap();
+        for end in 0..value.len() {
+            let value = stored(&value.as_bytes()[..end]);
+            assert_eq!(decode_hash(Some(&value)), Err(Error::WRONG_TYPE));
+            assert_eq!(hash_fields(Some(&value)).and_then(|fields| fields.get(b"b")), Err(Error::WRONG_TYPE));
+        }
+    }
+
     #[test]
     fn encoding_matches_golden_bytes() {
         assert_eq!(encode_hash(&vec![[b"f", b"v"]]).unwrap().as_bytes(), b"\xffsloop*2\r\n$1\r\nf\r\n$1\r\nv\r\n");
@@ -182,7 +237,7 @@ mod tests {
         let value = encode_sorted_set(&set).unwrap();
         assert_eq!(value.as_bytes(), golden);
         assert_eq!(decode_sorted_set(Some(&value)).unwrap(), set);
-        assert!((MARKER.len()..golden.len()).all(|end| parse_sorted_set(&golden[MARKER.len()..end]).is_none()));
+        assert!((MARKER.len()..golden.len()).all(|end| decode_sorted_set(Some(&stored(&golden[..end]))).is_err()));
     }
 
     #[test]

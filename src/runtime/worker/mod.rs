@@ -296,6 +296,7 @@ impl Worker {
         if let Some(spare_bytes) = self.resident_memory.poll_spare_bytes(self.now.instant) {
             self.parts.driver.engine.set_spare_memory(spare_bytes / i64::from(self.parts.cores.count));
         }
+        self.parts.driver.engine.release_dead_keys(self.now);
         self.parts.driver.on_tick(thread_cpu_time());
         self.drain_inputs();
         self.report_settled_partitions();

@@ -27,6 +27,7 @@ use sloop_replication::merkle::{LeafDelta, MerkleTree, MerkleTrees, PartitionSum
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key, WallTime};
 
+use self::dead_keys::DeadKeys;
 use self::idle::IdleTimer;
 use self::suspension::Suspension;
 use super::dedup::{BlockId, DedupBlockTracker, InheritedBlocks};
@@ -38,6 +39,7 @@ use crate::DiskError;
 use crate::memtable::flush::{Flush, StoredVersions, UnflushedKey};
 
 mod admission;
+mod dead_keys;
 mod idle;
 mod suspension;
 
@@ -45,7 +47,8 @@ mod suspension;
 /// space of deleted keys until the deletes are flushed.
 const FLUSH_AGE_WHEN_FULL: Duration = Duration::from_secs(2);
 
-/// Age at which the memtable is flushed if it removes much data, whose space is reclaimed only after the flush.
+/// Age at which the memtable is flushed if it removes much data or holds many dead keys, whose disk space or memory is
+/// reclaimed only after the flush.
 const FLUSH_AGE_WHEN_SHRINKING: Duration = Duration::from_secs(10);
 
 /// A memtable removes much data if the shard's data has shrunk by this fraction, and by at least this many bytes.
@@ -152,6 +155,7 @@ pub struct Engine {
     needs_clock_flush: bool,
     suspension: Suspension,
     idle: IdleTimer,
+    dead_keys: DeadKeys,
     /// This shard's share of the disk space that puts may still use, in bytes.
     headroom: u64,
     /// How far compaction is behind, from 0 to 100.
@@ -206,6 +210,7 @@ impl Engine {
             corrected_trees: BTreeMap::new(),
             suspension: Suspension::default(),
             idle: IdleTimer::default(),
+            dead_keys: DeadKeys::default(),
             unflushed_trees: BTreeSet::new(),
             clock: None,
             needs_clock_flush: false,
@@ -274,6 +279,7 @@ impl Engine {
     /// Panics if no fetch of the key is in flight.
     pub fn on_fetched(&mut self, key: Key, found: Option<Arc<VersionSet>>) -> Lookup {
         let is_stale = self.fetches.remove(&key).expect("the fetch is in flight");
+        self.dead_keys.on_fetched(found.as_deref());
         if !is_stale {
             let is_suspended = self.suspension.contains(self.config.ring.partition(&key));
             // The memtable holds only complete versions, so that a cache hit can serve any request.
@@ -554,6 +560,9 @@ impl Engine {
         if let Some(is_stale) = self.fetches.get_mut(key) {
             *is_stale = true;
         }
+        if versions.is_none() {
+            self.dead_keys.on_removed();
+        }
         self.memtable.update_gc_queue_entry(key, leaf_delta, versions.map(Arc::as_ref));
         self.memtable.update_values_entry(key, leaf_delta, versions.map(Arc::as_ref), self.config.min_large_set_bytes);
         self.memtable.put(key, versions);
@@ -572,7 +581,9 @@ impl Engine {
         let removed_bytes = self.flushed_data_bytes.saturating_sub(self.merkle_trees.total().bytes);
         if self.is_out_of_space() {
             FLUSH_AGE_WHEN_FULL
-        } else if removed_bytes >= MIN_SHRINK_BYTES.max(self.flushed_data_bytes / SHRINK_DIVISOR) {
+        } else if self.dead_keys.needs_flush
+            || removed_bytes >= MIN_SHRINK_BYTES.max(self.flushed_data_bytes / SHRINK_DIVISOR)
+        {
             FLUSH_AGE_WHEN_SHRINKING.min(self.config.flush_age)
         } else {
             self.config.flush_age

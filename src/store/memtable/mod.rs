@@ -21,6 +21,7 @@
 //! Clean entries are evicted by the CLOCK algorithm (Corbató, 1968): the hand skips entries that were read since its
 //! last pass.
 
+pub(crate) mod dead;
 pub mod flush;
 mod order;
 mod runs;

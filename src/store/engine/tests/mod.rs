@@ -13,6 +13,7 @@ use crate::fixtures::{
 use crate::keyspace::{DEDUP_PREFIX, HINT_PREFIX};
 use crate::wal::SegmentId;
 
+mod dead_keys;
 mod model;
 
 const NOW: Instant = Instant(0);

@@ -205,16 +205,30 @@ impl Slab {
     /// Advances the hand to the next slot in use. Returns `None` at the end of each page, and wraps around after the
     /// last.
     pub(crate) fn next_in_use(&mut self) -> Option<Slot> {
-        let page = self.clock_hand / MAX_SLOTS % self.used_slots.len().max(1);
-        let index = self.clock_hand % MAX_SLOTS;
-        let ahead = self.used_slots.get(page)? >> index;
+        let slot;
+        (slot, self.clock_hand) = self.next_in_page(self.clock_hand.checked_rem(self.positions())?);
+        slot
+    }
+
+    /// Returns the number of positions, each of which may have a slot in use.
+    pub(crate) fn positions(&self) -> usize {
+        self.used_slots.len() * MAX_SLOTS
+    }
+
+    /// Returns the slot at a position, if it is in use.
+    pub(crate) fn slot_at(&self, position: usize) -> Option<Slot> {
+        self.next_in_page(position).0.filter(|slot| slot.0 as usize == position)
+    }
+
+    /// Returns the first slot in use from a position to the end of its page, and the position at which to continue.
+    pub(crate) fn next_in_page(&self, position: usize) -> (Option<Slot>, usize) {
+        let (page, index) = (position / MAX_SLOTS, position % MAX_SLOTS);
+        let ahead = self.used_slots[page] >> index;
         if ahead == 0 {
-            self.clock_hand = (page + 1) * MAX_SLOTS;
-            return None;
+            return (None, (page + 1) * MAX_SLOTS);
         }
         let slot = Slot::new(page, index + ahead.trailing_zeros() as usize);
-        self.clock_hand = slot.0 as usize + 1;
-        Some(slot)
+        (Some(slot), slot.0 as usize + 1)
     }
 
     /// Returns the number of slots in use and the number of pages.

@@ -150,7 +150,8 @@ impl Client {
         }
     }
 
-    fn program(&self, key: Key, effect: ProgramEffect, command: Args) -> Edit {
+    /// Returns the edit that runs a command at the proposer of its key. Its output is the reply.
+    pub fn program(&self, key: Key, effect: ProgramEffect, command: Args) -> Edit {
         let tag = Tag { protocol: self.protocol, db: self.db };
         let program = Program { code: tag.encode(command), effect, tenant: self.tenant };
         Edit::new(key, Change::Program(Box::new(program)))

@@ -128,7 +128,9 @@ impl Run<'_, '_> {
         }
         let key = self.key.insert(key_of(args.required()?)?).clone();
         let mut out = BytesMut::new();
-        if let Kind::Key(command) = id.kind() {
+        if let Kind::Key(command) = id.kind()
+            && id.is_write()
+        {
             let (request, format) = command.translate(id.name(), key.clone(), args, self.now)?;
             let previous = self.read(&key)?;
             let checked = previous.as_ref().map(decode_string).transpose().map(drop);
@@ -141,10 +143,15 @@ impl Run<'_, '_> {
             }
             checked?;
             format.put(&mut out, protocol, &Ok(self.request(&request)?), self.now);
-        } else if let Kind::Rewrite(_) = id.kind() {
+        } else if let Kind::Rewrite(_) | Kind::Query(_) = id.kind() {
             self.metered(false, |run, _| run.execute(&mut out, protocol, command))?;
+        } else if let Kind::Key(_) | Kind::MultiKey(_) = id.kind() {
+            self.execute(&mut out, protocol, command)?;
         } else {
             return Err(Error::SYNTAX);
+        }
+        if out.len() > MAX_VALUE_BYTES {
+            return Err(Error::reply_too_large(MAX_VALUE_BYTES));
         }
         Ok(Some(output(&out)))
     }

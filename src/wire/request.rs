@@ -15,6 +15,8 @@
 //! 0x09  ring      number u64, hash u64 (the layout that the client has, zeros for none)
 //! 0x0a  regions   the same, but the response includes the regions
 //! 0x0b  edit      key, options, flags u8 (1 return the previous value), operation, change
+//! 0x0c  pipeline  key, options, operation, count u32, repeated: kind u8 (0x01, 0x02, 0x0b or 0x0d), body;
+//!                 between nodes only
 //! 0x0d  group     key, options, if 32: watch, operation, count u32, repeated: kind u8 (0x01, 0x02 or 0x0b), body;
 //!                 between nodes only
 //! 0x0e  patch     key, options, if 32: age_ms u32, flags u8 (1 restore, 2 clear the TTL, 4 TTL per field,
@@ -77,6 +79,7 @@ const INFO: u8 = 0x08;
 const RING: u8 = 0x09;
 const RING_WITH_REGIONS: u8 = 0x0a;
 const EDIT: u8 = 0x0b;
+const PIPELINE: u8 = 0x0c;
 const GROUP: u8 = 0x0d;
 const PATCH: u8 = 0x0e;
 const CHANGES: u8 = 0x0f;
@@ -285,7 +288,7 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             put_change(out, &edit.change);
         }
         Request::Group(group) => {
-            out.put_u8(GROUP);
+            out.put_u8(if group.is_pipeline { PIPELINE } else { GROUP });
             put_key(out, &group.key);
             put_options(out, group.options, flag(group.watch.is_some(), WATCH));
             if let Some(watch) = group.watch {
@@ -328,7 +331,7 @@ pub fn decode_request(mut frame: Frame<'_>) -> Result<ClientRequest> {
         kind @ (RING | RING_WITH_REGIONS) => {
             ClientRequest::Ring { known: get_layout_id(body)?, wants_regions: kind == RING_WITH_REGIONS }
         }
-        GROUP => return Err(unknown_tag("request kind", GROUP)),
+        kind @ (GROUP | PIPELINE) => return Err(unknown_tag("request kind", kind)),
         kind => ClientRequest::Single(get_request(body, kind)?),
     };
     if matches!(&message, ClientRequest::Single(request) if request.program().is_some()) {
@@ -349,6 +352,13 @@ fn get_grouped(from: &mut Reader) -> Result<Request> {
     match from.u8("kind in a group")? {
         kind @ (GET | PUT | EDIT) => get_request(from, kind),
         tag => Err(unknown_tag("kind in a group", tag)),
+    }
+}
+
+fn get_pipelined(from: &mut Reader) -> Result<Request> {
+    match from.u8("kind in a pipeline")? {
+        kind @ (GET | PUT | EDIT | GROUP) => get_request(from, kind),
+        tag => Err(unknown_tag("kind in a pipeline", tag)),
     }
 }
 
@@ -393,15 +403,17 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
             change: get_change(from)?,
         }),
         SIBLINGS => Request::Siblings(from.key()?),
-        GROUP => {
-            let key = from.key()?;
-            let (options, flags) = get_options(from, WATCH)?;
+        GROUP | PIPELINE => {
+            let (key, is_pipeline) = (from.key()?, kind == PIPELINE);
+            let (options, flags) = get_options(from, flag(!is_pipeline, WATCH))?;
+            let get_part = if is_pipeline { get_pipelined } else { get_grouped };
             Request::Group(Group {
                 key,
                 options,
+                is_pipeline,
                 watch: if flags & WATCH == 0 { None } else { Some(get_watch(from)?) },
                 operation: from.operation()?,
-                requests: from.list("group", MAX_GROUP_REQUESTS, MIN_REQUEST_BYTES, get_grouped)?,
+                requests: from.list("group", MAX_GROUP_REQUESTS, MIN_REQUEST_BYTES, get_part)?,
             })
         }
         KEYS => {

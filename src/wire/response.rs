@@ -18,7 +18,8 @@
 //! 0x8b  edit      quorum, flags u8 (1 applied, 2 deduplicated, 4 previous), sum i64, expires_at u64,
 //!                 if 4: value, revision u64
 //! 0x8c  progress  not a response: see `transfer`
-//! 0x8d  group     count u32, repeated: kind u8 (0x81, 0x82, 0x8b or 0xff), body; between nodes only
+//! 0x8d  group     count u32, repeated: kind u8 (0x81, 0x82, 0x8b, 0xff, or 0x8d in a pipeline), body;
+//!                 between nodes only
 //! 0x8f  changes   flags u8 (1 more), quorum u8, unresponsive u16, cursor length u16, cursor, count u32, keys
 //! 0xff  error     see `error`
 //!
@@ -226,7 +227,7 @@ pub fn get_outcome(from: &mut Reader, kind: u8) -> Result<Outcome> {
         READ => Ok(Reply::Read(get_read(from)?)),
         WRITE => Ok(Reply::Write(get_write(from)?)),
         EDIT => Ok(Reply::Edit(get_edit(from)?)),
-        GROUP => Ok(Reply::Group(from.list("group", MAX_GROUP_REQUESTS, 1, get_grouped)?)),
+        GROUP => get_group(from, true)?,
         VERSIONS => Ok(Reply::Siblings(get_versions(from)?)),
         PAGE => Ok(Reply::Keys(get_page(from)?)),
         CHANGES => Ok(Reply::Changes(get_changed_keys(from)?)),
@@ -235,11 +236,13 @@ pub fn get_outcome(from: &mut Reader, kind: u8) -> Result<Outcome> {
     })
 }
 
-fn get_grouped(from: &mut Reader) -> Result<Outcome> {
-    match from.u8("kind in a group")? {
+fn get_group(from: &mut Reader, may_nest: bool) -> Result<Outcome> {
+    let outcomes = from.list("group", MAX_GROUP_REQUESTS, 1, |from| match from.u8("kind in a group")? {
         kind @ (READ | WRITE | EDIT | ERROR_KIND) => get_outcome(from, kind),
+        GROUP if may_nest => get_group(from, false),
         tag => Err(unknown_tag("kind in a group", tag)),
-    }
+    })?;
+    Ok(Ok(Reply::Group(outcomes)))
 }
 
 fn put_read(out: &mut BytesMut, read: &ReadResult) {

@@ -627,7 +627,11 @@ fn apply(cx: &Context, batch: &mut Batch, waiters: &mut VecDeque<Requester>, req
 }
 
 fn admit_programs(cx: &Context, pending: &Pending) -> Result<(), ServerError> {
-    let mut programs = pending.request.parts().iter().filter_map(Request::program);
+    let mut programs = match &pending.request {
+        // Its other requests are admitted when their turn comes.
+        Request::Group(group) if group.is_pipeline => group.requests.first().unwrap_or(&pending.request).programs(),
+        request => request.programs(),
+    };
     let is_within_share =
         programs.all(|program| cx.shared.interpreter.is_some_and(|interpreter| interpreter.admit(program)));
     // A retry may already have been applied, so refusing it would leave its outcome unknown.

@@ -95,9 +95,12 @@ impl Worker {
     /// Routes a request of a Redis session, unless it is forbidden or has been abandoned.
     #[inline(always)]
     fn on_redis_request(&mut self, connection: &Rc<Connection>, attempt: Attempt) {
-        let Attempt { position, mut request, started_at } = attempt;
+        let Attempt { position, mut request, started_at, followers } = attempt;
         if let Err(error) = connection.check(&request) {
             return self.send_to_redis(connection, position, Err(error));
+        }
+        for _ in 0..followers {
+            self.hot_keys.record(self.now.instant, request.key().expect("the commands share a key"));
         }
         let origin = Origin::Redis(Rc::clone(connection), position);
         let checked = connection.check_abandoned(&request, self.now.instant.since(started_at));
@@ -309,6 +312,7 @@ impl Worker {
         Context {
             now: self.now.instant,
             cluster_time: self.parts.driver.shard.view().clock.time_at(self.now),
+            version: self.parts.driver.shard.view().version,
             ring: self.parts.ring,
             metrics: &self.parts.metrics,
             memory_bytes: self.resident_memory.bytes(),

@@ -6,7 +6,7 @@ use crate::types::{Key, OperationId};
 
 /// Apply requests to a linearizable key in order, with nothing in between. One that fails does not undo the others.
 ///
-/// Nodes create groups for the `MULTI` of Redis clients. They are not part of the client protocol.
+/// Nodes create groups for the `MULTI` and the pipelines of Redis clients. They are not part of the client protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     /// The key of all requests.
@@ -15,6 +15,8 @@ pub struct Group {
     pub requests: Vec<Request>,
     /// The group's part in an optimistic transaction, if any.
     pub watch: Option<Watch>,
+    /// Whether it is a [pipeline](Group::pipeline).
+    pub is_pipeline: bool,
     /// The id of the whole group, which makes retries safe.
     pub operation: Option<OperationId>,
     /// The timeout.
@@ -38,7 +40,24 @@ pub enum Watch {
 impl Group {
     /// Creates a group with the cluster's default options.
     pub fn new(key: Key, requests: Vec<Request>, watch: Option<Watch>) -> Group {
-        Group { key, requests, watch, operation: None, options: RequestOptions::default() }
+        Group { key, requests, watch, is_pipeline: false, operation: None, options: RequestOptions::default() }
+    }
+
+    /// Creates a group that is not atomic, and whose requests may be groups that are. It needs cluster version 5.
+    ///
+    /// The reply has the outcomes of one or more leading requests, and the others have had no effect. The outcomes of a
+    /// retry have only their errors, values and sums, whether an edit was applied, and when a value that was read
+    /// expires.
+    pub fn pipeline(key: Key, requests: Vec<Request>) -> Group {
+        Group { is_pipeline: true, ..Group::new(key, requests, None) }
+    }
+
+    pub(super) fn is_write(&self) -> bool {
+        self.watch == Some(Watch::Start) || self.requests.iter().any(Request::is_write)
+    }
+
+    pub(super) fn value_bytes(&self) -> usize {
+        self.requests.iter().map(Request::value_bytes).sum()
     }
 
     pub(super) fn validate(&self) -> Result<(), ServerError> {

@@ -831,17 +831,23 @@ impl Request {
 
     /// Returns the total size of the values and programs that the request or its parts carry, in bytes.
     pub fn value_bytes(&self) -> usize {
-        if let Request::Patch(patch) = self {
-            return patch.bytes();
+        match self {
+            Request::Patch(patch) => patch.bytes(),
+            Request::Group(group) => group.value_bytes(),
+            _ => self.program().map_or_else(|| self.value().map_or(0, Value::len), |program| program.code.len()),
         }
-        let code_bytes = |part: &Request| part.program().map_or(0, |program| program.code.len());
-        self.parts().iter().map(|part| part.value().map_or_else(|| code_bytes(part), Value::len)).sum()
     }
 
     /// Returns the program that an edit runs.
     #[inline]
     pub fn program(&self) -> Option<&Program> {
         if let Request::Edit(Edit { change: Change::Program(program), .. }) = self { Some(program) } else { None }
+    }
+
+    /// Returns the programs that the request or its parts run.
+    #[inline]
+    pub fn programs(&self) -> impl Iterator<Item = &Program> {
+        self.parts().iter().filter_map(Request::program)
     }
 
     /// Returns the requests of a group, or else this one.
@@ -853,8 +859,10 @@ impl Request {
     /// Whether the request is or includes a PUT, a DELETE, a patch or an edit, or starts a watch.
     #[inline]
     pub fn is_write(&self) -> bool {
-        self.parts().iter().any(|part| matches!(part, Request::Put(_) | Request::Delete(_) | Request::Edit(_)))
-            || matches!(self, Request::Patch(_) | Request::Group(Group { watch: Some(Watch::Start), .. }))
+        match self {
+            Request::Group(group) => group.is_write(),
+            _ => matches!(self, Request::Put(_) | Request::Delete(_) | Request::Edit(_) | Request::Patch(_)),
+        }
     }
 
     /// Whether the request is a delete, or a program or group that can only read and delete.

@@ -6,6 +6,8 @@
 //! then rejects all operations of unknown writers up to that number. An opaque id has no number, so its result stays
 //! for the deduplication window, and the register rejects new ones while it has no room.
 
+mod pipeline;
+
 use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -23,6 +25,7 @@ use sloop_wire::response::{get_outcome, outcome_bytes, put_outcome};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 use smallvec::SmallVec;
 
+use self::pipeline::decode_outcomes;
 use super::edit::{Edited, Stored, apply_edit};
 use super::writers::is_node_id;
 use crate::causality::digest::Digest;
@@ -162,8 +165,13 @@ impl<'a> Batch<'a> {
         }
         // The first attempt of a rejected retry may still be on its way, and must be rejected too.
         if result.is_applied() || is_retry {
-            if matches!(request, Request::Group(_)) {
-                result.previous = encode_reply(&outcome);
+            match request {
+                Request::Group(Group { is_pipeline: true, .. }) => {}
+                Request::Group(_) => result.previous = encode_reply(&outcome),
+                _ if result.previous.take_if(|previous| previous.len() > MAX_PREVIOUS_BYTES).is_some() => {
+                    result.verdict = Verdict::Lost;
+                }
+                _ => {}
             }
             self.record(result);
         }
@@ -189,6 +197,7 @@ impl<'a> Batch<'a> {
                 let context = revision_context(key, self.visible_revision());
                 return Err(ServerError::PreconditionFailed { precondition: Precondition::Unchanged, context });
             }
+            Request::Group(group) if group.is_pipeline => return self.execute_pipeline(&group.requests, result),
             Request::Group(group) => return self.execute_group(&group.requests, result),
             Request::Put(Put { key, value, mode, options, .. }) => {
                 result.verdict = self.put(mode.expected_revision(key)?, Some(value), options);
@@ -347,13 +356,14 @@ impl<'a> Batch<'a> {
         let Some(interpreter) = self.interpreter else { return };
         let mut copy = Batch::new(None, Floor::default(), self.now);
         copy.write(self.value.clone(), self.expires_at);
+        copy.is_changed = false;
         copy.written_at = self.written_at;
         copy.uncertainty = self.uncertainty;
         let output =
             interpreter.run(program, self.now, &mut |request| copy.execute(request, &mut OperationResult::default()));
         self.clock_error = self.clock_error.take().or(copy.clock_error);
         self.has_ttl_request |= copy.has_ttl_request;
-        if output.is_ok() && (&copy.value, copy.expires_at) != (&self.value, self.expires_at) {
+        if output.is_ok() && copy.is_changed && (&copy.value, copy.expires_at) != (&self.value, self.expires_at) {
             result.verdict = self.write(copy.value, copy.expires_at);
         }
         result.previous = output.unwrap_or_else(Some);
@@ -401,10 +411,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Stores a result in place of the writer's previous one.
-    fn record(&mut self, mut result: OperationResult) {
-        if result.previous.take_if(|previous| previous.len() > MAX_PREVIOUS_BYTES).is_some() {
-            result.verdict = Verdict::Lost;
-        }
+    fn record(&mut self, result: OperationResult) {
         let results = &mut self.register.to_mut().results;
         match results.binary_search_by_key(&result.writer, |other| other.writer) {
             Ok(index) => results[index] = result,
@@ -420,8 +427,9 @@ impl<'a> Batch<'a> {
 
 /// Builds the reply to a write from its result, in the same way for the first attempt and for a retry.
 fn reply(request: &Request, result: &OperationResult, is_repeated: bool) -> Outcome {
-    if matches!(request, Request::Group(_)) {
-        return result.previous.as_ref().and_then(decode_reply).unwrap_or(Err(ServerError::ResultLost));
+    if let Request::Group(group) = request {
+        let decode = |stored| if group.is_pipeline { decode_outcomes(group, stored) } else { decode_reply(stored) };
+        return result.previous.as_ref().and_then(decode).unwrap_or(Err(ServerError::ResultLost));
     }
     let OperationResult { decided_at, verdict, revision, expires_at, sum, .. } = *result;
     let options = request.options();

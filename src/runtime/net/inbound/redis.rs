@@ -15,6 +15,7 @@ impl Connection {
     pub fn poll_redis(self: &Rc<Self>, session: &RefCell<Session>, cx: Context) -> (Polled, usize) {
         let (next, bytes) = self.advance_session(&mut session.borrow_mut(), cx);
         let polled = match next {
+            Next::Continue if session.borrow().should_read_ahead() => return (Polled::Continue, bytes),
             Next::Continue => Polled::Continue,
             Next::NeedsInput => Polled::NeedsInput,
             Next::Blocked => Polled::Blocked,

@@ -7,7 +7,8 @@
 //! ```
 //! The worker pulls requests from a [`Session`] one at a time, as it reads the frames of a binary connection, so the
 //! same quotas, memory limits and ACL checks apply. A Redis client does not retry, so the session retries the requests
-//! that the node has shed. It does not retry one that has run: the Paxos router has done that.
+//! that the node has shed. It does not retry one that has run: the Paxos router has done that. Consecutive commands on
+//! one key share a request.
 
 mod groups;
 mod listing;

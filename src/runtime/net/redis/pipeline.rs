@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
+use std::iter::successors;
 
 /// The element of [`Pipeline::tails`] for an item that no later item needs to wait for.
 const NO_KEY: u64 = 0;
@@ -57,6 +58,11 @@ impl<T> Pipeline<T> {
         self.running
     }
 
+    /// Returns the number of items that may start.
+    pub(super) fn runnable(&self) -> usize {
+        self.runnable.len()
+    }
+
     /// Returns whether an item has yet to start.
     pub(super) fn has_waiting(&self) -> bool {
         self.unfinished > self.running
@@ -95,7 +101,7 @@ impl<T> Pipeline<T> {
     /// Returns the item that would start next, with its position.
     pub(super) fn peek(&self) -> Option<(u64, &T)> {
         let Reverse(position) = *self.runnable.peek()?;
-        Some((position, &self.entries[(position - self.head) as usize].item))
+        Some((position, self.get(position)))
     }
 
     /// Starts the earliest item that may start, and returns its position.
@@ -103,6 +109,24 @@ impl<T> Pipeline<T> {
         let Reverse(position) = self.runnable.pop()?;
         self.running += 1;
         Some(position)
+    }
+
+    /// Returns the position of the next item with the same key hash.
+    pub(super) fn successor(&self, position: u64) -> Option<u64> {
+        self.entries[(position - self.head) as usize].successor
+    }
+
+    /// Returns the items that wait for this one, in order.
+    pub(super) fn successors(&self, position: u64) -> impl Iterator<Item = &T> {
+        successors(self.successor(position), |position| self.successor(*position)).map(|position| self.get(position))
+    }
+
+    pub(super) fn last_mut(&mut self) -> Option<&mut T> {
+        self.entries.back_mut().map(|entry| &mut entry.item)
+    }
+
+    pub(super) fn get(&self, position: u64) -> &T {
+        &self.entries[(position - self.head) as usize].item
     }
 
     pub(super) fn get_mut(&mut self, position: u64) -> &mut T {
@@ -117,14 +141,24 @@ impl<T> Pipeline<T> {
 
     /// Finishes a running item, so that the next one with its key may start.
     pub(super) fn finish(&mut self, position: u64) {
-        let index = (position - self.head) as usize;
         self.running -= 1;
+        if let Some(successor) = self.mark_finished(position) {
+            self.runnable.push(Reverse(successor));
+        }
+    }
+
+    /// Finishes a running item, starts its successor at once, and returns the position of that.
+    pub(super) fn hand_over(&mut self, position: u64) -> u64 {
+        self.mark_finished(position).expect("the item has a successor")
+    }
+
+    /// Returns the item's successor.
+    fn mark_finished(&mut self, position: u64) -> Option<u64> {
+        let index = (position - self.head) as usize;
         self.unfinished -= 1;
         self.tails[index] = NO_KEY;
         self.entries[index].is_finished = true;
-        if let Some(successor) = self.entries[index].successor {
-            self.runnable.push(Reverse(successor));
-        }
+        self.entries[index].successor
     }
 
     /// Removes the first item if it has finished.

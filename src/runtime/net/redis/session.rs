@@ -7,13 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::io::tenant::Tenant;
 use sloop_resp::{
-    Args, Client, Command, CommandId, Database, Error, OK, Parsed, Parser, Pattern, QUEUED, Requests, credentials,
+    Args, Client, Command, CommandId, Database, Error, Format, OK, Parsed, Parser, Pattern, QUEUED, Requests,
+    credentials,
 };
 use sloop_wire::frame::MAX_REQUEST_FRAME_BYTES;
 use sloop_wire::limits::MAX_GROUP_REQUESTS;
-use sloop_wire::message::{Change, Edit, Group, Outcome, Refusal, Request, ServerError, Watch};
+use sloop_wire::message::{Change, Edit, Group, Outcome, ProgramEffect, Refusal, Request, ServerError, Watch};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Instant, Key, WallTime};
 
@@ -42,6 +44,7 @@ const MAX_WRONG_PASSWORDS: u8 = 3;
 pub struct Context<'a> {
     pub now: Instant,
     pub cluster_time: WallTime,
+    pub version: ClusterVersion,
     pub ring: Ring,
     pub metrics: &'a WorkerMetrics,
     /// The resident memory of the node.
@@ -150,6 +153,11 @@ impl Session {
         self.steps.start(now, expected_bytes)
     }
 
+    /// Returns whether to call [`Session::advance`] again before starting a request, so that more commands share it.
+    pub fn should_read_ahead(&self) -> bool {
+        self.steps.should_read_ahead()
+    }
+
     /// Handles the outcome of a request, and appends the replies whose turn has come. `must_shed` says that the worker
     /// has no memory for the value.
     pub fn on_outcome(&mut self, cx: Context, out: &mut BytesMut, position: u64, outcome: Outcome, must_shed: bool) {
@@ -161,6 +169,7 @@ impl Session {
     /// Adds one step, from the current command or from the next one in `input`.
     pub fn advance(&mut self, cx: Context, input: &mut BytesMut, out: &mut BytesMut) -> Next {
         self.steps.has_more_input = !input.is_empty();
+        self.steps.may_send_pipelines = cx.version >= ClusterVersion::FIFTH;
         let next = self.add_step(cx, input, out);
         self.steps.has_more_input = !input.is_empty();
         self.after_replies(cx);
@@ -353,8 +362,14 @@ impl Session {
         }
         self.client.tenant = cx.tenant().0;
         match self.client.command(id, args.clone(), self.exec_time.unwrap_or(cx.cluster_time))? {
+            Command::Key(
+                request,
+                format @ (Format::Exists | Format::Length | Format::Type | Format::Expiry { .. }),
+            ) => {
+                self.push_partial_read(request, Target::Reply(format), args);
+            }
             Command::Key(request, format) => self.steps.push_grouped(request, Target::Reply(format)),
-            Command::Query(request, query) => self.steps.push_grouped(request, Target::Query(Box::new(query))),
+            Command::Query(request, query) => self.push_partial_read(request, Target::Query(Box::new(query)), args),
             Command::Rename(source, target) => {
                 let writes = [&source, &target].map(|key| Request::Edit(Edit::new(key.clone(), Change::Delete)));
                 check_access(cx, writes.into_iter())?;
@@ -438,6 +453,19 @@ impl Session {
             }
         }
         Ok(next)
+    }
+
+    /// Adds a command whose reply is not the whole value. After a write, the proposer may have to compute that reply.
+    fn push_partial_read(&mut self, get: Request, target: Target, command: Args) {
+        let may_follow_write = self.steps.writes > 0 && !self.steps.is_empty() && self.exec_time.is_none();
+        let program = match get.key() {
+            Some(key) if may_follow_write => Some(self.client.program(key.clone(), ProgramEffect::Read, command)),
+            _ => None,
+        };
+        self.steps.push_grouped(get, target);
+        if let Some(program) = program {
+            self.steps.set_program(program);
+        }
     }
 
     fn watch(&mut self, out: &mut BytesMut, key: Key) -> Result<(), Error> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use metrics::{Counter, NoopRecorder};
+use sloop_replication::ids::ClusterVersion;
 use sloop_wire::message::{
     EditResult, Outcome, Precondition, QuorumReport, ReadResult, Reply, Request, ServerError, Sibling, WriteResult,
 };
@@ -33,6 +34,7 @@ fn context(metrics: &WorkerMetrics) -> Context<'_> {
         memory_bytes: 0,
         now: START,
         cluster_time: WallTime(1),
+        version: ClusterVersion::LATEST,
         ring: ring(),
         metrics,
         is_throttled: false,

@@ -1,5 +1,7 @@
 //! The work that a Redis connection has begun: its requests with their retries, and the replies that wait for them.
 
+mod runs;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -12,6 +14,7 @@ use sloop_wire::request::request_bytes;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, WallTime};
 
+use self::runs::Run;
 use super::groups::Groups;
 use super::listing::Listing;
 use super::pipeline::Pipeline;
@@ -44,6 +47,8 @@ pub struct Attempt {
     pub request: Request,
     /// When it was first started, which is earlier if it has been shed.
     pub started_at: Instant,
+    /// Number of later commands on its key that it includes.
+    pub followers: usize,
 }
 
 /// Where the outcome of a request goes.
@@ -79,6 +84,7 @@ enum Step {
         target: Target,
         /// When the request was first started.
         started_at: Option<Instant>,
+        run: Run,
         outcome: Option<Outcome>,
     },
     /// A request that has run as part of the group of this key.
@@ -121,6 +127,8 @@ pub(super) struct Steps {
     pub(super) writes: usize,
     /// Whether the client has sent commands that have not become steps yet.
     pub(super) has_more_input: bool,
+    /// Whether the cluster version allows [pipelines](Group::pipeline).
+    pub(super) may_send_pipelines: bool,
 }
 
 impl Steps {
@@ -153,8 +161,8 @@ impl Steps {
         let (key_hash, bytes) = (request.key().map(Key::ring_hash), request_bytes(&request) + target.bytes());
         self.held_bytes += bytes;
         self.writes += usize::from(changes_key(&request));
-        self.pipeline
-            .push((Step::Request { request, target, started_at: None, outcome: None }, bytes, self.command), key_hash);
+        let step = Step::Request { request, target, started_at: None, run: Run::default(), outcome: None };
+        self.pipeline.push((step, bytes, self.command), key_hash);
     }
 
     /// Like [`Steps::push_request`], for a request that may belong to a group. If that has completed, the next call of
@@ -214,16 +222,14 @@ impl Steps {
             return None;
         }
         let position = self.pipeline.start()?;
-        let (Step::Request { request, started_at, .. }, ..) = self.pipeline.get_mut(position) else {
+        let (followers, pipeline) =
+            if self.pipeline.successor(position).is_some() { self.plan_run(position) } else { (0, None) };
+        let (Step::Request { request, started_at, run, .. }, ..) = self.pipeline.get_mut(position) else {
             unreachable!("only requests run");
         };
         let started_at = *started_at.get_or_insert(now);
-        let request = match &*request {
-            // One hedged read serves a whole group of reads.
-            Request::Group(Group { requests, watch: None, .. }) if !request.is_write() => requests[0].clone(),
-            _ => request.clone(),
-        };
-        Some(Attempt { position, request, started_at })
+        run.followers = followers;
+        Some(Attempt { position, request: pipeline.unwrap_or_else(|| as_sent(request).clone()), started_at, followers })
     }
 
     /// Returns whether there is room for a result of `bytes`. That of the first step leaves at once.
@@ -234,9 +240,9 @@ impl Steps {
     /// Finishes a request, or lets it run again. A value that was read is dropped if it would have to wait in a full
     /// pipeline, or if the worker `must_shed` it. Later requests for its key still wait, so it can be read again.
     pub(super) fn on_outcome(&mut self, now: Instant, position: u64, mut result: Outcome, must_shed: bool) {
-        let mut result_bytes = value_bytes(&result) + key_bytes(&result);
+        let result_bytes = value_bytes(&result) + key_bytes(&result);
         let fits = self.may_hold(position, result_bytes);
-        let (Step::Request { request, target, started_at, outcome }, bytes, _) = self.pipeline.get_mut(position) else {
+        let (Step::Request { request, target, started_at, run, .. }, ..) = self.pipeline.get_mut(position) else {
             unreachable!("only requests run");
         };
         let is_sheddable = result_bytes > 0 && !request.is_write();
@@ -245,7 +251,6 @@ impl Steps {
         let is_shed = is_sheddable && is_sent && must_shed;
         if is_shed {
             result = Err(ServerError::overloaded(Refusal::ResponseMemory));
-            result_bytes = 0;
         }
         let age = started_at.map_or(Duration::MAX, |at| now.since(at));
         let must_retry = match &result {
@@ -255,14 +260,29 @@ impl Steps {
         if must_retry {
             // Each attempt reads the large value again. Backing off also gives newer commands the next free memory.
             self.backoff_until = now + if is_shed { RETRY_AFTER.max(age / 2) } else { RETRY_AFTER };
+            if run.followers > 0 {
+                run.run_alone();
+            }
             return self.pipeline.retry(position);
         }
+        if run.affects_others() {
+            return self.finish_run(position, result, must_shed);
+        }
+        self.set_outcome(position, result);
+        self.pipeline.finish(position);
+    }
+
+    #[inline(always)]
+    fn set_outcome(&mut self, position: u64, result: Outcome) {
+        let (Step::Request { request, outcome, .. }, bytes, _) = self.pipeline.get_mut(position) else {
+            unreachable!("only requests run");
+        };
+        let result_bytes = value_bytes(&result) + key_bytes(&result);
         self.writes -=
-            usize::from(changes_key(request) && result.as_ref().is_err_and(|error| !error.may_have_written()));
+            usize::from(result.as_ref().is_err_and(|error| !error.may_have_written()) && changes_key(request));
         *outcome = Some(result);
         *bytes += result_bytes;
         self.held_bytes += result_bytes;
-        self.pipeline.finish(position);
     }
 
     /// Appends the replies whose turn has come. `now` is the cluster time.
@@ -408,6 +428,14 @@ impl Steps {
     pub(super) fn shrink(&mut self) {
         self.pipeline.shrink_to(IDLE_STEPS.max(2 * self.pipeline.len()));
         self.gathers.shrink_to(IDLE_STEPS);
+    }
+}
+
+/// Returns what to send for a request. One hedged read serves a whole group of reads.
+fn as_sent(request: &Request) -> &Request {
+    match request {
+        Request::Group(Group { requests, watch: None, .. }) if !request.is_write() => &requests[0],
+        _ => request,
     }
 }
 

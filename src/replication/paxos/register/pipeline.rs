@@ -1,0 +1,213 @@
+//! Applies a [pipeline](Group::pipeline), and stores its outcomes for a retry.
+//!
+//! The first request runs as it would alone. Any other that runs into a limit is undone and ends the pipeline, so that
+//! it comes first when it is sent again. The size of the stored outcomes is such a limit, so a retry loses none.
+//!
+//! ```text
+//! outcome = kind and flags u8, if NUMBER: varint, if VALUE: length varint, bytes
+//!         | GROUP u8, an outcome for each of the group's requests
+//!         | ERROR u8, error
+//! ```
+
+use bytes::{BufMut, Bytes, BytesMut};
+use sloop_wire::codec::{Reader, flag, put_varint};
+use sloop_wire::error::{get_error, put_error};
+use sloop_wire::message::{
+    EditResult, Group, Interpreter, Outcome, QuorumReport, ReadResult, Reply, Request, ServerError, Sibling,
+    WriteResult,
+};
+use sloop_wire::request::request_bytes;
+use sloop_wire::response::outcome_bytes;
+use sloop_wire::types::{Value, WallTime};
+
+use super::Batch;
+use crate::causality::OperationResult;
+
+/// Maximum size of the stored outcomes of a pipeline, in bytes. That is enough for about 400 sums.
+pub(super) const MAX_STORED_BYTES: usize = 4_096;
+
+/// A repeated value is stored once but sent each time, so the reply is limited too: to [`MAX_STORED_BYTES`], plus this
+/// many times the size of the requests.
+const MAX_REPLY_FACTOR: usize = 4;
+
+const KIND: u8 = 7;
+const READ: u8 = 0;
+const WRITE: u8 = 1;
+const APPLIED: u8 = 2;
+const NOT_APPLIED: u8 = 3;
+const GROUP: u8 = 4;
+const ERROR: u8 = 5;
+
+/// The sum of an edit, or the expiry time that a read has found.
+const NUMBER: u8 = 8;
+const VALUE: u8 = 16;
+/// The value is that of the last outcome that had one.
+const REPEATED_VALUE: u8 = 32;
+/// The value is that of the last request that had one.
+const REQUEST_VALUE: u8 = 64;
+
+impl Batch<'_> {
+    /// Applies the requests up to the first that runs into a limit, but at least one, and returns their outcomes.
+    pub(super) fn execute_pipeline(&mut self, requests: &[Request], result: &mut OperationResult) -> Outcome {
+        let max_reply_bytes = MAX_STORED_BYTES + MAX_REPLY_FACTOR * requests.iter().map(request_bytes).sum::<usize>();
+        let (mut stored, mut codec) = (BytesMut::new(), Codec::default());
+        let (mut needed_bytes, mut reply_bytes) = (0, 0);
+        let mut outcomes = Vec::with_capacity(requests.len());
+        for request in requests {
+            let is_first = outcomes.is_empty();
+            if !is_first && !request.programs().all(|program| self.interpreter.is_some_and(|it| it.admit(program))) {
+                break;
+            }
+            let before = (self.value.clone(), self.written_at, self.expires_at, self.is_changed, self.has_ttl_request);
+            let revision = self.register.revision;
+            let mut part = OperationResult::default();
+            let outcome = self.execute(request, &mut part);
+            reply_bytes += outcome_bytes(&outcome);
+            let is_stored = codec.put(&mut stored, request, &outcome);
+            let is_within_limits = is_stored && reply_bytes <= max_reply_bytes && !self.has_hit_limit(request);
+            if !is_within_limits && !is_first {
+                (self.value, self.written_at, self.expires_at, self.is_changed, self.has_ttl_request) = before;
+                self.register.to_mut().revision = revision;
+                self.clock_error = None;
+                break;
+            }
+            if !is_stored {
+                stored.clear();
+                codec.put(&mut stored, request, &Err(ServerError::ResultLost));
+            }
+            if part.is_applied() {
+                result.verdict = part.verdict;
+                result.revision = part.revision;
+            }
+            // A retry can leave out the requests after the last write, since they may as well run later.
+            if part.is_applied() || is_first {
+                needed_bytes = stored.len();
+            }
+            outcomes.push(outcome);
+            if !is_within_limits {
+                break;
+            }
+        }
+        result.previous = Value::new(Bytes::copy_from_slice(&stored[..needed_bytes])).ok();
+        Ok(Reply::Group(outcomes))
+    }
+
+    /// Returns whether the request that has just run was hindered by the clocks, the disk or the interpreter.
+    fn has_hit_limit(&self, request: &Request) -> bool {
+        self.clock_error.is_some()
+            || (self.is_disk_full && !self.fits_reserve())
+            || request.programs().next().and(self.interpreter).and_then(Interpreter::exceeded_limit).is_some()
+    }
+}
+
+/// Decodes the reply to a retry of a pipeline.
+pub(super) fn decode_outcomes(pipeline: &Group, stored: &Value) -> Option<Outcome> {
+    let (mut from, mut codec) = (Reader::new(stored.as_bytes()), Codec::default());
+    let mut outcomes = Vec::new();
+    while from.remaining() > 0 {
+        outcomes.push(codec.get(&mut from, pipeline.requests.get(outcomes.len())?)?);
+    }
+    Some(Ok(Reply::Group(outcomes)))
+}
+
+/// Encodes or decodes consecutive outcomes. It holds the values that the next one can refer to.
+#[derive(Default)]
+struct Codec {
+    outcome_value: Option<Value>,
+    request_value: Option<Value>,
+}
+
+impl Codec {
+    /// Appends the outcome of a request. Returns false if that takes `out` past [`MAX_STORED_BYTES`].
+    fn put(&mut self, out: &mut BytesMut, request: &Request, outcome: &Outcome) -> bool {
+        let (kind, number, value) = match outcome {
+            Ok(Reply::Read(read)) => {
+                let found = read.siblings.first();
+                let expires_at = found.and_then(|found| found.expires_at).map_or(0, |time| time.0);
+                (READ, expires_at, found.map(|found| &found.value))
+            }
+            Ok(Reply::Edit(edit)) => {
+                (if edit.applied { APPLIED } else { NOT_APPLIED }, edit.sum.cast_unsigned(), edit.previous.as_ref())
+            }
+            Ok(Reply::Group(outcomes)) => {
+                out.put_u8(GROUP);
+                return request.parts().iter().zip(outcomes).all(|(part, outcome)| self.put(out, part, outcome));
+            }
+            Ok(_) => (WRITE, 0, None),
+            Err(error) => {
+                out.put_u8(ERROR);
+                put_error(out, error);
+                return out.len() <= MAX_STORED_BYTES;
+            }
+        };
+        let source = match value {
+            None => 0,
+            _ if value == self.outcome_value.as_ref() => REPEATED_VALUE,
+            _ if value == self.request_value.as_ref() => REQUEST_VALUE,
+            Some(value) if value.len() > MAX_STORED_BYTES => return false,
+            Some(_) => VALUE,
+        };
+        out.put_u8(kind | flag(number > 0, NUMBER) | source);
+        if number > 0 {
+            put_varint(out, number);
+        }
+        if let (VALUE, Some(value)) = (source, value) {
+            put_varint(out, value.len() as u64);
+            out.put_slice(value.as_bytes());
+        }
+        self.remember(request, value);
+        out.len() <= MAX_STORED_BYTES
+    }
+
+    fn get(&mut self, from: &mut Reader, request: &Request) -> Option<Outcome> {
+        let flags = from.u8("outcome").ok()?;
+        if flags == ERROR {
+            return get_error(from).ok().map(Err);
+        }
+        if flags == GROUP {
+            let outcomes: Option<_> = request.parts().iter().map(|part| self.get(from, part)).collect();
+            return Some(Ok(Reply::Group(outcomes?)));
+        }
+        let number = if flags & NUMBER == 0 { 0 } else { from.varint("number").ok()? };
+        let value = match flags & !(KIND | NUMBER) {
+            0 => None,
+            VALUE => {
+                let length = from.varint_count("value", MAX_STORED_BYTES, 1).ok()?;
+                Value::new(Bytes::copy_from_slice(from.take("value", length).ok()?)).ok()
+            }
+            REPEATED_VALUE => self.outcome_value.clone(),
+            REQUEST_VALUE => self.request_value.clone(),
+            _ => return None,
+        };
+        self.remember(request, value.as_ref());
+        Some(Ok(match flags & KIND {
+            READ => {
+                let expires_at = (number > 0).then_some(WallTime(number));
+                Reply::Read(ReadResult {
+                    siblings: Vec::from_iter(value.map(|value| Sibling { value, expires_at, ..Sibling::default() })),
+                    context: Bytes::new(),
+                    quorum: QuorumReport::default(),
+                    fields_expire_at: None,
+                    replica_names: Vec::new(),
+                })
+            }
+            WRITE => Reply::Write(WriteResult::default()),
+            kind @ (APPLIED | NOT_APPLIED) => Reply::Edit(EditResult {
+                applied: kind == APPLIED,
+                previous: value,
+                sum: number.cast_signed(),
+                ..EditResult::default()
+            }),
+            _ => return None,
+        }))
+    }
+
+    fn remember(&mut self, request: &Request, outcome_value: Option<&Value>) {
+        if let Some(value) = outcome_value {
+            self.outcome_value = Some(value.clone());
+        }
+        if let Some(value) = request.value() {
+            self.request_value = Some(value.clone());
+        }
+    }
+}

@@ -9,13 +9,18 @@ extended, read again, and left to expire. Sessions start at a fixed rate, and ev
 Three sloop nodes are compared with a primary and two replicas. Each write to the primary is followed by `WAITAOF 1 1`,
 so in both systems it is on two disks before it counts as done. Rounds begin once keys are removed as fast as they are
 created. CPU time and bytes cover all three servers and their children. The exit status is 1 if any reply is wrong.
+
+A second part, which takes a minute, sends pipelines of 100 `INCR`s on one key over one connection at a time. Each
+pipeline to the primary ends with one `WAITAOF`.
 """
 
+import gc
 import random
 import re
 import selectors
 import shutil
 import socket
+import struct
 import sys
 import time
 from collections import deque
@@ -42,6 +47,17 @@ LIFETIME_SECONDS = 15
 # sloop removes a key two to three minutes after it has expired.
 COLLECTION_SECONDS = 180
 
+# If the generator has not run for this long, its schedule moves, so that it does not catch up in a burst.
+MAX_PAUSE_SECONDS = 0.01
+
+# Makes Linux report when data has arrived, as a `struct timespec`. Python has no name for this option.
+SO_TIMESTAMPNS = 35
+TIMESPEC = struct.Struct("ll")
+
+PIPELINE_DEPTH = 100
+PIPELINE_SECONDS = 9
+PIPELINE_METRICS = {name: harness.METRICS[name] for name in ("ops_per_second", "p99_ms", "cpu_us")}
+
 METRICS = {
     "cpu_us": "Server CPU µs per session",
     "written_kib": "KiB written per session",
@@ -61,21 +77,29 @@ def command(*words):
     return b"*%d\r\n" % len(words) + b"".join(map(bulk, words))
 
 
+def connect(workspace, port):
+    stream = workspace.enter_context(socket.create_connection(("127.0.0.1", port)))
+    stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return stream
+
+
 class Load:
-    """An open-loop generator. Latency counts from the time at which a command was due."""
+    """An open-loop generator. Latency lasts from sending a command until the kernel has its reply, so it does not
+    include the generator's own pauses."""
 
     def __init__(self, workspace, ports, rate, waits):
         self.rate, self.waits, self.random = rate, waits, random.Random(1)
         self.values = self.random.randbytes(4 * harness.MIB).hex().encode()
         self.selector, self.connections = selectors.DefaultSelector(), []
         for number in range(CONNECTIONS):
-            stream = workspace.enter_context(socket.create_connection(("127.0.0.1", ports[number % len(ports)])))
-            stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            stream = connect(workspace, ports[number % len(ports)])
+            stream.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
             self.connections.append((stream, deque(), bytearray()))
             self.selector.register(stream, selectors.EVENT_READ, self.connections[-1])
         self.sent, self.failed, self.started_at = [0] * len(STEPS), 0, time.monotonic()
+        self.last_active = self.started_at
 
-    def send(self, name, session, due):
+    def send(self, name, session):
         scrambled = session * 0x9E3779B97F4A7C15 % 2**64
         key, offset = b"session:%016x" % scrambled, scrambled % (len(self.values) - VALUE_BYTES)
         value, ttl = self.values[offset : offset + VALUE_BYTES], b"%d" % TTL_SECONDS
@@ -90,28 +114,34 @@ class Load:
             request += command(b"WAITAOF", b"1", b"1", b"0")
             pending.append((None, reply))
             reply = b"*2"
-        pending.append((due, reply))
+        pending.append((time.time(), reply))
         stream.sendall(request)
 
     def receive(self, latencies):
         for ready, _ in self.selector.select(0):
             stream, pending, buffer = ready.data
-            buffer += stream.recv(65536) or sys.exit("a server has closed its connection")
+            data, ancillary, _, _ = stream.recvmsg(65536, socket.CMSG_SPACE(TIMESPEC.size))
+            buffer += data or sys.exit("a server has closed its connection")
+            # The first replies may precede the kernel's timestamps, but they belong to the warm-up.
+            seconds, nanoseconds = TIMESPEC.unpack(ancillary[0][2]) if ancillary else (time.time(), 0)
             while reply := REPLY.match(buffer):
-                due, expected = pending.popleft()
+                sent_at, expected = pending.popleft()
                 self.failed += not buffer.startswith(expected)
-                if due:
-                    latencies.append(time.monotonic() - due)
+                if sent_at:
+                    latencies.append(seconds + nanoseconds / 1e9 - sent_at)
                 del buffer[: reply.end()]
 
     def run(self, seconds):
         """Continues the load, and returns the sorted latencies."""
         latencies, end = [], time.monotonic() + seconds
         while (now := time.monotonic()) < end:
+            if now - self.last_active > MAX_PAUSE_SECONDS:
+                self.started_at += now - self.last_active
+            self.last_active = now
             self.receive(latencies)
             for step, (name, age) in enumerate(STEPS):
-                while (due := self.started_at + age + self.sent[step] / self.rate) <= now:
-                    self.send(name, self.sent[step], due)
+                while self.started_at + age + self.sent[step] / self.rate <= now:
+                    self.send(name, self.sent[step])
                     self.sent[step] += 1
             time.sleep(0.001)
         return sorted(latencies) or sys.exit(f"there was no reply for {seconds} s")
@@ -136,8 +166,9 @@ def written_kib(cluster):
 
 def measure_round(options, cluster, load):
     seconds = 1 if options.quick else ROUND_SECONDS
-    cpu_seconds, kib = cluster.cpu_seconds(), written_kib(cluster)
-    latencies, sessions = load.run(seconds), options.rate * seconds
+    cpu_seconds, kib, started = cluster.cpu_seconds(), written_kib(cluster), load.sent[0]
+    latencies = load.run(seconds)
+    sessions = load.sent[0] - started
     failed, load.failed = load.failed, 0
     return {
         "cpu_us": (cluster.cpu_seconds() - cpu_seconds) * 1e6 / sessions,
@@ -149,11 +180,48 @@ def measure_round(options, cluster, load):
     }
 
 
+def start(workspace, options, program):
+    """Starts sloop or another server, and returns it with the Redis ports that accept writes."""
+    if program != "sloop":
+        cluster = start_peer(workspace, options, program)
+        return cluster, cluster.ports
+    cluster = harness.start_sloop(workspace, options, nodes=3)
+    return cluster, [port + 2 for port in cluster.ports]
+
+
+def measure_pipelines(workspace, options, program):
+    """Returns the server's name and its figures. Each port gets an equal share of the time."""
+    cluster, ports = start(workspace, options, program)
+    request, lines = command(b"INCR", b"counter") * PIPELINE_DEPTH, PIPELINE_DEPTH
+    if program != "sloop":
+        request += command(b"WAITAOF", b"1", b"1", b"0")
+        lines += 3
+    count, failed, latencies = 0, 0, []
+    cpu_seconds, started_at = cluster.settle(5), time.monotonic()
+    for port in ports:
+        stream = connect(workspace, port)
+        end = time.monotonic() + (1 if options.quick else PIPELINE_SECONDS) / len(ports)
+        while (sent_at := time.monotonic()) < end:
+            stream.sendall(request)
+            data = b""
+            while data.count(b"\n") < lines:
+                data += stream.recv(65536) or sys.exit("a server has closed its connection")
+            latencies.append(time.monotonic() - sent_at)
+            last = b"\n:%d\r\n" % (count + PIPELINE_DEPTH)
+            failed += not data.startswith(b":%d\r\n" % (count + 1)) or last not in data or b"-" in data
+            count += PIPELINE_DEPTH
+    return cluster.name, {
+        "ops_per_second": count / (time.monotonic() - started_at),
+        "p99_ms": sorted(latencies)[len(latencies) * 99 // 100] * 1000,
+        "cpu_us": (cluster.cpu_seconds() - cpu_seconds) * 1e6 / count,
+        "failed": failed,
+    }
+
+
 def warm_up(workspace, options, program):
-    """Starts sloop or another server, and loads it until it removes keys as fast as they are created."""
+    """Starts a server, and loads it until it removes keys as fast as they are created."""
     is_sloop = program == "sloop"
-    cluster = harness.start_sloop(workspace, options, nodes=3) if is_sloop else start_peer(workspace, options, program)
-    ports = [port + 2 for port in cluster.ports] if is_sloop else cluster.ports
+    cluster, ports = start(workspace, options, program)
     load = Load(workspace, ports, options.rate, waits=not is_sloop)
     load.run(LIFETIME_SECONDS + (COLLECTION_SECONDS if is_sloop and not options.quick else 0))
     return cluster, load
@@ -165,6 +233,14 @@ def measure(workspace, options, results):
     version = results.setup["versions"][peer] = harness.output_of(peer, "--version")
     if tuple(map(int, re.search(r"v=(\d+)\.(\d+)", version).groups())) < (7, 2):
         sys.exit(f"{peer} is too old for WAITAOF: install Valkey, or Redis 7.2 or later")
+    # The generator creates no reference cycles.
+    gc.disable()
+    for number, program in harness.alternate(options.rounds, ["sloop", peer]):
+        with harness.Workspace(workspace.path) as inner:
+            name, figures = measure_pipelines(inner, options, program)
+        results.add("pipelines", f"{PIPELINE_DEPTH} INCRs on one key", name, number, figures)
+    if options.only_pipelines:
+        return
     # An idle cluster would go on collecting keys during the other's round, so only consecutive rounds share one.
     for program, rounds in groupby(harness.alternate(options.rounds, ["sloop", peer]), key=lambda turn: turn[1]):
         with harness.Workspace(workspace.path) as inner:
@@ -175,13 +251,16 @@ def measure(workspace, options, results):
 
 
 def report(results):
-    results.print_table("sessions", METRICS)
-    results.plot_bars("sessions", "The whole life of a session on three nodes, with writes on two disks", METRICS)
+    results.print_table("pipelines", PIPELINE_METRICS)
+    if results.distinct("case", "sessions"):
+        results.print_table("sessions", METRICS)
+        results.plot_bars("sessions", "The whole life of a session on three nodes, with writes on two disks", METRICS)
 
 
 def main():
     parser = harness.option_parser(__doc__, port=18600)
     parser.add_argument("--rate", type=harness.positive, default=1000, help="new sessions per second (default: 1000)")
+    parser.add_argument("--only-pipelines", action="store_true", help="leave out the sessions")
     harness.main("sessions", parser.parse_args(), measure, report)
 
 

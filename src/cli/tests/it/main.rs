@@ -35,6 +35,7 @@ mod recorder;
 mod redis;
 mod redis_access;
 mod redis_differential;
+mod redis_pipelines;
 mod redis_programs;
 mod redis_rejections;
 mod redis_watch;

@@ -223,7 +223,7 @@ struct Generator {
     /// The number of the last relative expiry.
     ttl_number: i64,
     is_before_7_2: bool,
-    /// The key of all commands, during a transaction that watches it.
+    /// The key of all commands, in a pipeline on one key or a transaction that watches it.
     only_key: Option<&'static str>,
 }
 
@@ -324,6 +324,7 @@ impl Generator {
     /// Returns a pipeline of commands, which ends outside a MULTI.
     fn pipeline(&mut self) -> Vec<Vec<String>> {
         let mut commands: Vec<Vec<String>> = Vec::new();
+        self.only_key = self.pick(&[None, None, Some("a"), Some("z")]);
         for _ in 0..self.pick(&[1, 10, 100, 200]) {
             let mut args = Vec::new();
             let template = self.pick(TEMPLATES);

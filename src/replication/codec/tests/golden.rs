@@ -538,6 +538,12 @@ fn forward_group(requests: Vec<Request>, watch: Option<Watch>) -> PeerRequest {
     PeerRequest::Forward(Box::new(Request::Group(Group::new(key("=k"), requests, watch))))
 }
 
+fn forward_pipeline() -> PeerRequest {
+    let get = Request::Get(Get::new(key("=k")));
+    let requests = vec![get.clone(), Request::Group(Group::new(key("=k"), vec![get], None))];
+    PeerRequest::Forward(Box::new(Request::Group(Group::pipeline(key("=k"), requests))))
+}
+
 fn peer_requests() -> Vec<Sample> {
     let merge = |hint_for, replaced: &[Replacement]| {
         let merge = Merge::new(&key("cart:17"), &Arc::new(two_versions()), hint_for);
@@ -611,6 +617,7 @@ fn peer_requests() -> Vec<Sample> {
         ("forward-group", forward_group(vec![Request::Get(Get::new(key("=k")))], None)),
         ("forward-watch-start", forward_group(vec![], Some(Watch::Start))),
         ("forward-watch-check", forward_group(vec![Request::Get(Get::new(key("=k")))], Some(Watch::Check(7)))),
+        ("forward-pipeline", forward_pipeline()),
         ("forward", PeerRequest::Forward(Box::new(get))),
         ("list", PeerRequest::List(Box::new(list))),
         ("compare", compare(TreeLevel::Root)),

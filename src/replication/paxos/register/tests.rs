@@ -523,3 +523,96 @@ fn key_rejects_opaque_ids_that_it_cannot_remember() {
     k.run(&adds[4_096]).unwrap();
     assert_eq!(k.get().0, Some(value("4098")));
 }
+
+fn pipeline(requests: Vec<Request>) -> Request {
+    numbered(Request::Group(Group::pipeline(key(), requests)), 9, 1)
+}
+
+fn outcomes_of(outcome: Outcome) -> Vec<Outcome> {
+    let Ok(Reply::Group(outcomes)) = outcome else { panic!("not the reply to a group: {outcome:?}") };
+    outcomes
+}
+
+/// Describes what the retry of a pipeline must preserve of an outcome.
+fn essence(outcome: &Outcome) -> String {
+    match outcome {
+        Ok(Reply::Read(read)) => format!("{:?}", read.siblings.first().map(|found| (&found.value, found.expires_at))),
+        Ok(Reply::Edit(edit)) => format!("{:?}", (edit.applied, &edit.previous, edit.sum)),
+        Ok(Reply::Group(outcomes)) => outcomes.iter().map(essence).collect(),
+        other => format!("{:?}", other.as_ref().map(drop)),
+    }
+}
+
+fn pipelined_request(kind: u8) -> Request {
+    let get = || Request::Get(Get::new(key()));
+    let set = |text: &str, condition| edit(1, 1, Change::Set { value: value(text), condition, keeps_expiry: false });
+    match kind {
+        0..3 => get(),
+        3..6 => edit(1, 1, Change::Add(-7)),
+        6 => edit(1, 1, Change::Delete),
+        7 => expiring(put(1, 1, "5", WriteMode::Blind), Expiry::After(1_000)),
+        8 => put(1, 1, &"a".repeat(3_000), WriteMode::Blind),
+        9 => set(&"b".repeat(5_000), SetCondition::Always),
+        10 => set("1", SetCondition::IfAbsent),
+        _ => Request::Group(Group::new(key(), vec![get(), edit(1, 1, Change::Add(1)), get()], None)),
+    }
+}
+
+proptest! {
+    #[test]
+    fn pipeline_equals_its_leading_requests(kinds in prop::collection::vec(0..12u8, 1..60)) {
+        let requests: Vec<_> = kinds.into_iter().map(pipelined_request).collect();
+        let (mut pipelined, mut single) = (TestKey::new(), TestKey::new());
+        let request = retry(&pipeline(requests.clone()));
+        let (first, repeated) = (outcomes_of(pipelined.run(&request)), outcomes_of(pipelined.run(&request)));
+        prop_assert!((1..=first.len()).contains(&repeated.len()));
+        for (index, (outcome, request)) in first.iter().zip(requests).enumerate() {
+            let before = single.get();
+            prop_assert_eq!(outcome, &single.run(&numbered_if_write(request, index)));
+            match repeated.get(index) {
+                Some(repeated) => prop_assert_eq!(essence(repeated), essence(outcome)),
+                None => prop_assert_eq!(single.get(), before, "a retry leaves out only what has no effect"),
+            }
+        }
+        prop_assert_eq!(pipelined.get(), single.get());
+    }
+}
+
+fn numbered_if_write(request: Request, index: usize) -> Request {
+    if request.is_write() { numbered(request, 1, micros(START) + index as u64) } else { request }
+}
+
+#[test]
+fn pipeline_ends_where_its_outcomes_cannot_be_stored() {
+    let mut k = TestKey::new();
+    let adds = pipeline(vec![Request::Edit(Edit::new(key(), Change::Add(1))); 5_000]);
+    let applied = outcomes_of(k.run(&adds)).len();
+    assert!((1_000..2_000).contains(&applied), "{applied}");
+    assert_eq!((outcomes_of(k.run(&retry(&adds))).len(), k.get().0), (applied, Some(value(&applied.to_string()))));
+}
+
+#[test]
+fn only_the_first_result_of_a_pipeline_can_be_lost() {
+    let mut k = TestKey::new();
+    k.run(&put(1, 1, &"v".repeat(5_000), WriteMode::Blind)).unwrap();
+    let request = pipeline(vec![edit(1, 1, Change::Delete), edit(1, 1, Change::Add(1))]);
+    assert!(matches!(&outcomes_of(k.run(&request))[..], [deleted] if is_applied(deleted)));
+    assert_eq!((outcomes_of(k.run(&retry(&request))), k.get().0), (vec![Err(ServerError::ResultLost)], None));
+}
+
+#[test]
+fn pipeline_ends_before_a_request_that_needs_the_time_or_space() {
+    let (shrink, grow) = (put(1, 1, "b", WriteMode::Blind), put(1, 1, "ccc", WriteMode::Blind));
+    let lease = expiring(put(1, 1, "c", WriteMode::Blind), Expiry::After(1_000));
+    for (hindered, error) in [(grow, ServerError::DiskFull), (lease, ServerError::ClocksDisagree)] {
+        let mut k = TestKey::new();
+        k.run(&put(1, 1, "aa", WriteMode::Blind)).unwrap();
+        let mut batch = k.batch();
+        batch.is_disk_full = true;
+        batch.uncertainty = Uncertainty { ahead_ms: 5_000, behind_ms: 0 };
+        assert_eq!(batch.apply(&pipeline(vec![hindered.clone(), shrink.clone()])), Err(error));
+        assert!(!batch.is_changed());
+        assert_eq!(outcomes_of(batch.apply(&pipeline(vec![shrink.clone(), hindered, shrink.clone()]))).len(), 1);
+        assert_eq!(batch.value, Some(value("b")));
+    }
+}

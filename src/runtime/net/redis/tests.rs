@@ -9,7 +9,7 @@ use sloop_replication::ids::ClusterVersion;
 use sloop_wire::message::{
     EditResult, Outcome, Precondition, QuorumReport, ReadResult, Reply, Request, ServerError, Sibling, WriteResult,
 };
-use sloop_wire::types::{CoreId, Instant, WallTime};
+use sloop_wire::types::{CoreId, Instant, Value, WallTime};
 
 use super::{Attempt, Context, MAX_HELD_BYTES, Next, Session};
 use crate::fixtures::{grant, redis_commands, ring};
@@ -285,4 +285,75 @@ fn only_a_pipeline_without_other_writes_is_told_to_try_again() {
         errors.dedup();
         assert!(errors == [expected] && session.is_idle(), "{commands:?}: {replies}");
     }
+}
+
+/// Gives the next request an outcome. Returns its number of parts, and the replies.
+fn respond(session: &mut Session, outcome: Outcome) -> (usize, String) {
+    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
+    let Attempt { position, request, .. } = session.start(START, 0).unwrap();
+    let mut out = BytesMut::new();
+    session.on_outcome(context(&metrics), &mut out, position, outcome, false);
+    (request.parts().len(), String::from_utf8(out.to_vec()).unwrap())
+}
+
+fn found(bytes: usize) -> Outcome {
+    let siblings = vec![Sibling { value: Value::new(vec![0; bytes]).unwrap(), ..Sibling::default() }];
+    let quorum = QuorumReport::default();
+    Ok(Reply::Read(ReadResult {
+        siblings,
+        context: Bytes::new(),
+        quorum,
+        fields_expire_at: None,
+        replica_names: vec![],
+    }))
+}
+
+#[test]
+fn rest_of_a_pipeline_is_sent_again() {
+    let mut session = session();
+    run(&mut session, &["DEL app:a"; 10], false);
+    let done = |count| Ok(Reply::Group(vec![edited(); count]));
+    assert_eq!(respond(&mut session, done(2)), (10, ":0\r\n".repeat(2)));
+    assert_eq!(respond(&mut session, done(4)), (4, ":0\r\n".repeat(4)));
+    assert_eq!(respond(&mut session, done(4)), (4, ":0\r\n".repeat(4)));
+    assert!(session.is_idle());
+}
+
+#[test]
+fn outage_fails_a_pipeline_without_a_retry() {
+    for (error, code) in [
+        (ServerError::NoMajority { needed: 2, got: 1 }, "-TRYAGAIN "),
+        (ServerError::QuorumNotMet { needed: 2, got: 1 }, "-UNCERTAIN "),
+    ] {
+        let mut session = session();
+        run(&mut session, &["INCR app:a", "HLEN app:a", "GET app:a", "DEL app:a"], false);
+        let (_, replies) = complete(&mut session, Err(error));
+        assert_eq!(replies.matches(code).count(), 4, "{replies}");
+    }
+}
+
+#[test]
+fn rejected_pipeline_is_split() {
+    let mut session = session();
+    run(&mut session, &["SET app:a 1", "DEL app:a"], false);
+    assert_eq!(respond(&mut session, Err(ServerError::DiskFull)), (2, String::new()));
+    assert!(respond(&mut session, Err(ServerError::DiskFull)).1.starts_with("-UNCERTAIN the command failed"));
+    assert_eq!(respond(&mut session, edited()), (1, ":0\r\n".to_owned()));
+}
+
+#[test]
+fn reads_share_a_get_while_there_is_memory() {
+    let mut session = session();
+    run(&mut session, &["STRLEN app:a", "EXISTS app:a", "TYPE app:a", "DEL app:a"], false);
+    assert_eq!(respond(&mut session, found(600_000)), (1, ":600000\r\n:1\r\n".to_owned()));
+    assert_eq!(respond(&mut session, found(1)), (1, "+string\r\n".to_owned()));
+}
+
+#[test]
+fn older_cluster_gets_no_pipelines() {
+    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
+    let cx = Context { version: ClusterVersion::FOURTH, ..context(&metrics) };
+    let (mut session, mut input) = (session(), redis_commands(&["INCR a", "INCR a"]));
+    while let Next::Continue = session.advance(cx, &mut input, &mut BytesMut::new()) {}
+    assert!(matches!(session.start(START, 0).unwrap().request, Request::Edit(_)));
 }

@@ -23,6 +23,10 @@ use crate::worker::Worker;
 /// The timeout of one in four commands, which are thus abandoned at a paused node. The others outlast the node's own.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The numbers of commands that a step may send. The checker treats those of a pipeline as concurrent, so longer ones
+/// would make a history too expensive to check.
+const PIPELINE_LENGTHS: [usize; 6] = [1, 1, 1, 1, 2, 3];
+
 /// The pause after a failure.
 const BACKOFF: Duration = Duration::from_millis(200);
 
@@ -66,7 +70,7 @@ impl Client {
         Client { keys, connection: None, uncertain_keys: BTreeSet::new() }
     }
 
-    /// Sends one command, and never retries it.
+    /// Sends one command or a pipeline on one key, and never retries it.
     pub(super) async fn step(&mut self, worker: &mut Worker) {
         sleep(THINK_TIME).await;
         let mut connection = match self.connect(worker).await {
@@ -76,58 +80,71 @@ impl Client {
                 return sleep(BACKOFF).await;
             }
         };
-        let (key, (args, request)) = self.choose_command(worker);
-        let command = args.join(" ");
         let limit = if worker.rng.below(4) == 0 { SHORT_TIMEOUT } else { worker.timeout() };
-        let is_write = request != Request::Get;
-
-        let op = worker.begin(&key, if is_write { "put" } else { "get" }, Action::Call(request.clone()), 0);
-        let error = match timeout(limit, connection.call(&args)).await {
-            Ok(Ok(text)) => {
-                if let Some(reply) = parse_reply(&request, &text) {
-                    self.connection = Some(connection);
-                    return worker.end_call(&op, reply);
-                }
-                if !is_rejection(&text) && !text.starts_with("-UNCERTAIN ") {
-                    worker.report_invalid_response(format!("{} replied {text:?} to {command}", connection.address));
-                }
-                text
-            }
-            Ok(Err(error)) => format!("{command}: {error}"),
-            Err(_) => format!("{command}: no reply within {limit:?}"),
-        };
-        drop(connection);
-        let may_have_written = is_write && !is_rejection(&error);
-        if may_have_written {
-            self.uncertain_keys.insert(key);
+        let (name, writes) = self.choose_name(worker);
+        let (mut calls, mut encoded) = (Vec::new(), String::new());
+        for _ in 0..PIPELINE_LENGTHS[worker.rng.index(PIPELINE_LENGTHS.len())] {
+            let (key, (args, request)) = self.choose_command(worker, &name, writes);
+            let kind = if request == Request::Get { "get" } else { "put" };
+            let op = worker.begin(&key, kind, Action::Call(request.clone()), 0);
+            encoded += &encode(&args);
+            calls.push((op, key, args.join(" "), request));
         }
-        worker.record_failure(&op, may_have_written, error);
-        sleep(BACKOFF).await;
+
+        let mut replies = Vec::new();
+        let failure = match timeout(limit, connection.call(&encoded, calls.len(), &mut replies)).await {
+            Ok(result) => result.err().map(|error| error.to_string()).unwrap_or_default(),
+            Err(_) => format!("no reply within {limit:?}"),
+        };
+        let mut has_failed = false;
+        for (index, (op, key, command, request)) in calls.into_iter().enumerate() {
+            let text = replies.get(index);
+            if let Some(reply) = text.and_then(|text| parse_reply(&request, text)) {
+                worker.end_call(&op, reply);
+                continue;
+            }
+            if let Some(text) = text.filter(|text| !is_rejection(text) && !text.starts_with("-UNCERTAIN ")) {
+                worker.report_invalid_response(format!("{} replied {text:?} to {command}", connection.address));
+            }
+            let error = text.cloned().unwrap_or_else(|| format!("{command}: {failure}"));
+            let may_have_written = request != Request::Get && !is_rejection(&error);
+            if may_have_written {
+                self.uncertain_keys.insert(key);
+            }
+            worker.record_failure(&op, may_have_written, error);
+            has_failed = true;
+        }
+        if has_failed {
+            drop(connection);
+            return sleep(BACKOFF).await;
+        }
+        self.connection = Some(connection);
     }
 
-    /// Returns a random register, and a command on it.
-    fn choose_command(&self, worker: &mut Worker) -> (Key, Command) {
-        let (key, read, write, is_write) = match self.keys {
-            RedisKeys::Strings => {
-                let name = format!("key-{}", choose_key(worker));
-                let write = write_string(worker, &name);
-                (redis_keys::string(&name), format!("GET {name}"), write, worker.rng.below(10) < 7)
-            }
-            RedisKeys::Hashes => {
-                let name = format!("hash-{}", choose_key(worker));
-                let field = FIELDS[worker.rng.index(FIELDS.len())];
-                let write = write_field(worker, &name, field);
-                (redis_keys::field(&name, field), format!("HGET {name} {field}"), write, worker.rng.below(10) < 7)
-            }
+    /// Returns the name of a random Redis key, and whether the step may write it.
+    fn choose_name(&self, worker: &mut Worker) -> (String, bool) {
+        match self.keys {
+            RedisKeys::Strings => (format!("key-{}", choose_key(worker)), true),
+            RedisKeys::Hashes => (format!("hash-{}", choose_key(worker)), true),
             RedisKeys::Leases => {
                 let (index, is_write) = expiring::choose_access(worker);
-                let name = format!("lease-{index}");
-                (redis_keys::string(&name), format!("GET {name}"), write_lease(worker, &name), is_write)
+                (format!("lease-{index}"), is_write)
             }
+        }
+    }
+
+    /// Returns a random register of a Redis key, and a command on it.
+    fn choose_command(&self, worker: &mut Worker, name: &str, may_write: bool) -> (Key, Command) {
+        let (key, read, write) = match self.keys {
+            RedisKeys::Strings => (redis_keys::string(name), format!("GET {name}"), write_string(worker, name)),
+            RedisKeys::Hashes => {
+                let field = FIELDS[worker.rng.index(FIELDS.len())];
+                (redis_keys::field(name, field), format!("HGET {name} {field}"), write_field(worker, name, field))
+            }
+            RedisKeys::Leases => (redis_keys::string(name), format!("GET {name}"), write_lease(worker, name)),
         };
-        let command =
-            if is_write && !self.uncertain_keys.contains(&key) { write } else { (words(&read), Request::Get) };
-        (key, command)
+        let is_write = may_write && worker.rng.below(10) < 7 && !self.uncertain_keys.contains(&key);
+        (key, if is_write { write } else { (words(&read), Request::Get) })
     }
 
     /// Takes the connection to the client's current node, or opens one.
@@ -151,6 +168,11 @@ type Command = (Vec<String>, Request);
 
 fn words(command: &str) -> Vec<String> {
     command.split(' ').map(str::to_owned).collect()
+}
+
+fn encode(command: &[String]) -> String {
+    let args: Vec<String> = command.iter().map(|arg| format!("${}\r\n{arg}\r\n", arg.len())).collect();
+    format!("*{}\r\n{}", args.len(), args.concat())
 }
 
 /// Returns the command that runs a script. `args` are the key and the arguments, separated by spaces.
@@ -231,10 +253,17 @@ struct Connection {
 }
 
 impl Connection {
-    /// Sends a command, and returns the reply without its final line break.
-    async fn call(&mut self, command: &[String]) -> io::Result<String> {
-        let args: Vec<String> = command.iter().map(|arg| format!("${}\r\n{arg}\r\n", arg.len())).collect();
-        self.stream.write_all(format!("*{}\r\n{}", args.len(), args.concat()).as_bytes()).await?;
+    /// Sends `count` encoded commands at once, and appends their replies as they arrive.
+    async fn call(&mut self, commands: &str, count: usize, replies: &mut Vec<String>) -> io::Result<()> {
+        self.stream.write_all(commands.as_bytes()).await?;
+        for _ in 0..count {
+            replies.push(self.read_reply().await?);
+        }
+        Ok(())
+    }
+
+    /// Returns a reply without its final line break.
+    async fn read_reply(&mut self) -> io::Result<String> {
         let line = self.read_line().await?;
         if line.starts_with('$') && line != "$-1" {
             // All values are numbers, so they contain no line break.

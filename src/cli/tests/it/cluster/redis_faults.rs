@@ -25,6 +25,12 @@ fn on_all_keys(client: &mut RedisClient, command: &str) -> Vec<String> {
     client.pipeline((0..KEYS).map(|key| command.replace('#', &format!("key{key}"))))
 }
 
+/// Increments every key 30 times in one pipeline. Returns the replies of each pass over the keys.
+fn increment_all(client: &mut RedisClient) -> Vec<Vec<String>> {
+    let replies = client.pipeline((0..30 * KEYS).map(|i| format!("INCR key{}", i % KEYS)));
+    replies.chunks(KEYS).map(<[String]>::to_vec).collect()
+}
+
 #[track_caller]
 fn assert_replies(client: &mut RedisClient, command: &str, expected: &str) {
     assert_eq!(on_all_keys(client, command), [expected; KEYS], "{command}");
@@ -61,7 +67,7 @@ fn run_during_pause(cluster: &TestCluster, script: [(&str, &str); 2]) {
     wait_for_recovery(cluster);
 }
 
-/// Increments all keys through each of the clients while `action` runs. Returns the replies of each pipeline.
+/// Increments all keys through each of the clients while `action` runs. Returns the replies of each pass.
 fn increment_during(clients: impl IntoIterator<Item = RedisClient>, action: impl FnOnce()) -> Vec<Vec<String>> {
     thread::scope(|scope| {
         // Dropping the senders stops the threads, even if `action` panics.
@@ -71,9 +77,9 @@ fn increment_during(clients: impl IntoIterator<Item = RedisClient>, action: impl
             let (sender, stop) = mpsc::channel::<()>();
             senders.push(sender);
             threads.push(scope.spawn(move || {
-                let mut rounds = vec![on_all_keys(&mut client, "INCR #")];
+                let mut rounds = increment_all(&mut client);
                 while stop.recv_timeout(Duration::from_millis(1)) == Err(RecvTimeoutError::Timeout) {
-                    rounds.push(on_all_keys(&mut client, "INCR #"));
+                    rounds.extend(increment_all(&mut client));
                 }
                 rounds
             }));

@@ -2,17 +2,17 @@
 //!
 //! The client groups the keys by replica and core, and splits each group into frames that a node accepts. If a key
 //! fails only because it was part of a batch (the node is overloaded, the batch arrived too late or the response is too
-//! large), or a write misses its quorum, the client retries it on its own. Linearizable keys are always sent on their
-//! own, several at a time.
+//! large), or a write misses its quorum, the client retries it on its own. Each linearizable key is sent on its own,
+//! several at a time.
 
 use std::collections::BTreeMap;
-use std::iter::zip;
+use std::iter::{repeat_n, zip};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use sloop_wire::limits::MAX_BATCH_KEYS;
-use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Reply, Request, ServerError, WriteResult};
+use sloop_wire::limits::{MAX_BATCH_KEYS, MAX_PIPELINE_BYTES};
+use sloop_wire::message::{self, ClientRequest, ClientResponse, Outcome, Reply, Request, ServerError, WriteResult};
 use sloop_wire::request::{AGE_BYTES, MAX_BATCH_BYTES, SEND_TIME_BYTES, request_bytes};
 use tokio::task::JoinSet;
 
@@ -122,6 +122,9 @@ impl Client {
             };
             groups.entry(group).or_default().push((index, request));
         }
+        for (_, lane) in groups.range_mut(Group::Lane(0)..) {
+            lane.sort_by(|(_, a), (_, b)| a.key().cmp(&b.key()));
+        }
         groups
     }
 
@@ -129,8 +132,8 @@ impl Client {
     async fn request_group(&self, group: Group, requests: Vec<Request>) -> Vec<Result<Reply>> {
         let mut replies = Vec::with_capacity(requests.len());
         if let Group::Lane(_) = group {
-            for request in requests {
-                replies.push(self.request(request).await);
+            for run in requests.chunk_by(|a, b| a.key() == b.key() && a.is_write() == b.is_write()) {
+                self.request_run(run, &mut replies).await;
             }
             return replies;
         }
@@ -142,6 +145,34 @@ impl Client {
             }
         }
         replies
+    }
+
+    /// Sends gets or writes of one linearizable key, and appends their replies. The gets share one request, and the
+    /// writes go in pipelines.
+    async fn request_run(&self, mut run: &[Request], replies: &mut Vec<Result<Reply>>) {
+        let mut max_count = MAX_BATCH_KEYS;
+        while let Some(first) = run.first() {
+            let (start, count) = (replies.len(), pipeline_length(&run[..run.len().min(max_count)]));
+            match first.key() {
+                Some(key) if first.is_write() && count > 1 => {
+                    let pipeline = message::Group::pipeline(key.clone(), run[..count].to_vec());
+                    match self.request(Request::Group(pipeline)).await {
+                        Ok(Reply::Group(outcomes)) if (1..=count).contains(&outcomes.len()) => {
+                            replies.extend(outcomes.into_iter().map(|outcome| outcome.map_err(Error::from)));
+                        }
+                        Ok(other) => replies.extend(repeat_n(Err(Error::unexpected("a group", &other)), count)),
+                        Err(error) if error.may_have_written() => replies.extend(repeat_n(Err(error), count)),
+                        // The cluster may be too old, or any one of the writes may be the reason.
+                        Err(_) => max_count = 1,
+                    }
+                }
+                _ => {
+                    let reply = self.request(first.clone()).await;
+                    replies.extend(repeat_n(reply, if first.is_write() { 1 } else { run.len() }));
+                }
+            }
+            run = &run[replies.len() - start..];
+        }
     }
 
     async fn request_batch(&self, batch: Vec<Request>, attempts: &mut Attempts) -> Result<Vec<Outcome>> {
@@ -190,6 +221,16 @@ impl Client {
         }
         into_reply(self.execute_after(&ClientRequest::Single(request), &mut attempts.clone(), None).await)
     }
+}
+
+/// Returns how many leading requests fit into a pipeline.
+fn pipeline_length(requests: &[Request]) -> usize {
+    let mut bytes = 0;
+    let is_beyond_limit = |request| {
+        bytes += request_bytes(request);
+        bytes > MAX_PIPELINE_BYTES
+    };
+    requests.iter().position(is_beyond_limit).unwrap_or(requests.len())
 }
 
 /// Splits requests into batches that fit into a frame. A node runs a batch in any order, so none writes a key twice.

@@ -57,11 +57,15 @@ pub const MAX_CLOCK_ENTRIES: usize = 4_096;
 /// Maximum size of a causal context in bytes. A node truncates a causal history that would need more.
 pub const MAX_CONTEXT_BYTES: usize = 512 * 1024;
 
-/// Maximum number of GETs, PUTs and patches in one batch. For bulk loads, a client pipelines many batches.
+/// Maximum number of requests in one batch or pipeline. For bulk loads, a client pipelines many batches.
 pub const MAX_BATCH_KEYS: usize = 1_024;
 
 /// Maximum number of requests in a group, and in all groups of one Redis command. They take about 20 MB of memory.
 pub const MAX_GROUP_REQUESTS: usize = 100_000;
+
+/// The size that senders keep the requests of a pipeline within, in bytes. A proposer drops only requests under 32 KiB
+/// if the network has held them up.
+pub const MAX_PIPELINE_BYTES: usize = 30_000;
 
 /// Maximum number of keys on one page of a listing.
 pub const MAX_PAGE_KEYS: usize = 1_000;

@@ -15,8 +15,8 @@
 //! 0x09  ring      number u64, hash u64 (the layout that the client has, zeros for none)
 //! 0x0a  regions   the same, but the response includes the regions
 //! 0x0b  edit      key, options, flags u8 (1 return the previous value), operation, change
-//! 0x0c  pipeline  key, options, operation, count u32, repeated: kind u8 (0x01, 0x02, 0x0b or 0x0d), body;
-//!                 between nodes only
+//! 0x0c  pipeline  key, options, operation, count u32, repeated: kind u8 (0x01, 0x02, 0x03, 0x0b, or between nodes
+//!                 0x0d), body
 //! 0x0d  group     key, options, if 32: watch, operation, count u32, repeated: kind u8 (0x01, 0x02 or 0x0b), body;
 //!                 between nodes only
 //! 0x0e  patch     key, options, if 32: age_ms u32, flags u8 (1 restore, 2 clear the TTL, 4 TTL per field,
@@ -331,10 +331,11 @@ pub fn decode_request(mut frame: Frame<'_>) -> Result<ClientRequest> {
         kind @ (RING | RING_WITH_REGIONS) => {
             ClientRequest::Ring { known: get_layout_id(body)?, wants_regions: kind == RING_WITH_REGIONS }
         }
-        kind @ (GROUP | PIPELINE) => return Err(unknown_tag("request kind", kind)),
+        GROUP => return Err(unknown_tag("request kind", GROUP)),
+        PIPELINE => ClientRequest::Single(get_pipeline(body, get_pipelined_by_client)?),
         kind => ClientRequest::Single(get_request(body, kind)?),
     };
-    if matches!(&message, ClientRequest::Single(request) if request.program().is_some()) {
+    if matches!(&message, ClientRequest::Single(request) if request.programs().next().is_some()) {
         return Err(unknown_tag("change", PROGRAM));
     }
     body.finish()?;
@@ -355,9 +356,22 @@ fn get_grouped(from: &mut Reader) -> Result<Request> {
     }
 }
 
+fn get_pipeline(from: &mut Reader, get_part: fn(&mut Reader) -> Result<Request>) -> Result<Request> {
+    let (key, (options, _), operation) = (from.key()?, get_options(from, 0)?, from.operation()?);
+    let requests = from.list("pipeline", MAX_BATCH_KEYS, MIN_REQUEST_BYTES, get_part)?;
+    Ok(Request::Group(Group { options, operation, ..Group::pipeline(key, requests) }))
+}
+
+fn get_pipelined_by_client(from: &mut Reader) -> Result<Request> {
+    match from.u8("kind in a pipeline")? {
+        kind @ (GET | PUT | DELETE | EDIT) => get_request(from, kind),
+        tag => Err(unknown_tag("kind in a pipeline", tag)),
+    }
+}
+
 fn get_pipelined(from: &mut Reader) -> Result<Request> {
     match from.u8("kind in a pipeline")? {
-        kind @ (GET | PUT | EDIT | GROUP) => get_request(from, kind),
+        kind @ (GET | PUT | DELETE | EDIT | GROUP) => get_request(from, kind),
         tag => Err(unknown_tag("kind in a pipeline", tag)),
     }
 }
@@ -403,17 +417,17 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
             change: get_change(from)?,
         }),
         SIBLINGS => Request::Siblings(from.key()?),
-        GROUP | PIPELINE => {
-            let (key, is_pipeline) = (from.key()?, kind == PIPELINE);
-            let (options, flags) = get_options(from, flag(!is_pipeline, WATCH))?;
-            let get_part = if is_pipeline { get_pipelined } else { get_grouped };
+        PIPELINE => get_pipeline(from, get_pipelined)?,
+        GROUP => {
+            let key = from.key()?;
+            let (options, flags) = get_options(from, WATCH)?;
             Request::Group(Group {
                 key,
                 options,
-                is_pipeline,
+                is_pipeline: false,
                 watch: if flags & WATCH == 0 { None } else { Some(get_watch(from)?) },
                 operation: from.operation()?,
-                requests: from.list("group", MAX_GROUP_REQUESTS, MIN_REQUEST_BYTES, get_part)?,
+                requests: from.list("group", MAX_GROUP_REQUESTS, MIN_REQUEST_BYTES, get_grouped)?,
             })
         }
         KEYS => {

@@ -18,8 +18,7 @@
 //! 0x8b  edit      quorum, flags u8 (1 applied, 2 deduplicated, 4 previous), sum i64, expires_at u64,
 //!                 if 4: value, revision u64
 //! 0x8c  progress  not a response: see `transfer`
-//! 0x8d  group     count u32, repeated: kind u8 (0x81, 0x82, 0x8b, 0xff, or 0x8d in a pipeline), body;
-//!                 between nodes only
+//! 0x8d  group     count u32, repeated: kind u8 (0x81, 0x82, 0x8b, 0xff, or between nodes 0x8d), body
 //! 0x8f  changes   flags u8 (1 more), quorum u8, unresponsive u16, cursor length u16, cursor, count u32, keys
 //! 0xff  error     see `error`
 //!

@@ -44,6 +44,20 @@ async fn invalid_key_does_not_fail_batch() {
 }
 
 #[tokio::test]
+async fn repeated_linearizable_key_is_written_once_each_and_in_order() {
+    let (node, client) = start_node().await;
+    node.inject(Fault::DropResponse).await;
+    let written = client.put_many((0..2_500).map(|n| ("=k", n.to_string()))).await;
+    let revisions: Vec<u64> = written.into_iter().map(|written| written.unwrap().revision()).collect();
+    assert!(revisions.is_sorted_by(|a, b| a < b));
+    assert_eq!(revisions[99] - revisions[0], 99, "the writes share a round");
+    for entry in client.get_many(["=k"; 3]).await {
+        let entry = entry.unwrap();
+        assert_eq!((entry.siblings()[0].value.as_bytes(), entry.revision()), (&b"2499"[..], revisions[2_499]));
+    }
+}
+
+#[tokio::test]
 async fn retried_batch_is_deduplicated() {
     let (node, client) = start_node().await;
     node.inject(Fault::DropResponse).await;

@@ -243,6 +243,29 @@ def test_pipeline_orders_requests_for_one_key(client, key):
     assert pipeline.execute() == []
 
 
+def test_pipeline_on_a_linearizable_key_shares_rounds(client, key):
+    key, pipeline = f"={key}", client.pipeline()
+    for _ in range(1500):
+        pipeline.add(key).put(key, "0", if_absent=True).get(key)
+    results = pipeline.execute(raise_on_error=False)
+    added, rejected, entries = results[::3], results[1::3], results[2::3]
+    assert [each.sum for each in added] == [int(entry.value) for entry in entries] == list(range(1, 1501))
+    assert [each.revision for each in added] == [each.revision for each in rejected] == [e.revision for e in entries]
+    assert all(isinstance(error, PreconditionFailed) and error.nothing_written for error in rejected)
+    assert added[0].quorum_report == client.add(key).quorum_report
+    # The writes of one round have consecutive revisions, and a new round starts at the current time.
+    assert added[9].revision - added[0].revision == 9
+
+
+def test_pipeline_isolates_invalid_and_large_requests(client, key):
+    key, value = f"={key}", b"v" * 100_000
+    pipeline = client.pipeline().add(key).put(key, "x", context=WriteMode.SIBLING).add(key)
+    first, invalid, second = pipeline.execute(raise_on_error=False)
+    assert (first.sum, invalid.nothing_written, second.sum) == (1, True, 2)
+    results = client.pipeline().put(key, value).touch(key, 60).get(key).get(key).delete(key).get(key).execute()
+    assert [results[index].value for index in (2, 3, 5)] == [value, value, None]
+
+
 def test_pipeline_finishes_despite_errors(client, key):
     key = f"={key}"
     client.put(key, "1")

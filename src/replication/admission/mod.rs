@@ -60,7 +60,11 @@ const SCALE: u64 = 1_024;
 /// Returns the memory that a request is charged, in bytes. A large value keeps its reservation at its port instead.
 #[inline]
 pub fn request_charge(request: &Request) -> usize {
-    REQUEST_BYTES + request.value_bytes().min(MIN_LARGE_SET_BYTES)
+    let part_bytes = match request {
+        Request::Group(group) if group.is_pipeline => size_of_val(&group.requests[..]),
+        _ => 0,
+    };
+    REQUEST_BYTES + part_bytes + request.value_bytes().min(MIN_LARGE_SET_BYTES)
 }
 
 /// Returns the delay after which the sender of an ordinary write moves on to another node, or else the timeout.

@@ -573,9 +573,7 @@ impl ActiveKey {
     fn finish(&mut self, cx: &mut Context, quorum: QuorumReport) {
         for (requester, mut outcome) in self.round.take().into_iter().flat_map(|round| round.replies) {
             match &mut outcome {
-                Ok(Reply::Read(read)) => read.quorum = QuorumReport { zones: 0, staleness_ms: Some(0), ..quorum },
-                Ok(Reply::Write(write)) => write.quorum = quorum,
-                Ok(Reply::Edit(edit)) => edit.quorum = quorum,
+                Ok(reply) => set_quorum(reply, quorum),
                 // Another replica may know the time.
                 Err(error @ ServerError::ClocksDisagree) => {
                     cx.router.try_next(requester, Some(error.clone()));
@@ -605,6 +603,20 @@ impl ActiveKey {
             std::mem::replace(self, ActiveKey::new(self.key.clone(), self.partition));
         let (replies, requests) = round.map(|round| (round.replies, round.requests)).unwrap_or_default();
         replies.into_iter().map(|(requester, _)| requester).chain(waiters).chain(requests).chain(queue).collect()
+    }
+}
+
+fn set_quorum(reply: &mut Reply, quorum: QuorumReport) {
+    match reply {
+        Reply::Read(read) => read.quorum = QuorumReport { zones: 0, staleness_ms: Some(0), ..quorum },
+        Reply::Write(write) => write.quorum = quorum,
+        Reply::Edit(edit) => edit.quorum = quorum,
+        Reply::Group(outcomes) => {
+            for reply in outcomes.iter_mut().flatten() {
+                set_quorum(reply, quorum);
+            }
+        }
+        _ => {}
     }
 }
 

@@ -125,7 +125,7 @@ impl Router {
             return state.reply(reply_to.requester, Err(error));
         }
         if let Requester::Client(_) = reply_to.requester
-            && let Err(error) = accept_client_id(state, &mut request)
+            && let Err(error) = check_version(state, &request).and_then(|()| accept_client_id(state, &mut request))
         {
             return state.reply(reply_to.requester, Err(error));
         }
@@ -589,6 +589,14 @@ fn accept_client_id(state: &ShardState, request: &mut Request) -> Result<(), Ser
     }
     if let Some(options) = request.options_mut() {
         options.retry = true;
+    }
+    Ok(())
+}
+
+/// Rejects a pipeline while there may be nodes that do not know it.
+fn check_version(state: &ShardState, request: &Request) -> Result<(), ServerError> {
+    if matches!(request, Request::Group(group) if group.is_pipeline) && state.view.version < ClusterVersion::FIFTH {
+        return Err(ServerError::NotFinalized { needed: ClusterVersion::FIFTH.0, active: state.view.version.0 });
     }
     Ok(())
 }

@@ -1,12 +1,12 @@
 //! Groups: several requests that change one linearizable key in a single step.
 
 use super::{Request, RequestOptions, ServerError, malformed};
-use crate::limits::MAX_GROUP_REQUESTS;
+use crate::limits::{MAX_BATCH_KEYS, MAX_GROUP_REQUESTS};
 use crate::types::{Key, OperationId};
 
 /// Apply requests to a linearizable key in order, with nothing in between. One that fails does not undo the others.
 ///
-/// Nodes create groups for the `MULTI` and the pipelines of Redis clients. They are not part of the client protocol.
+/// Nodes create groups for the `MULTI` of Redis clients. Only pipelines are part of the client protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     /// The key of all requests.
@@ -43,11 +43,11 @@ impl Group {
         Group { key, requests, watch, is_pipeline: false, operation: None, options: RequestOptions::default() }
     }
 
-    /// Creates a group that is not atomic, and whose requests may be groups that are. It needs cluster version 5.
+    /// Creates a group that is not atomic: the reply has the outcomes of one or more leading requests, and the others
+    /// have had no effect. It needs cluster version 5.
     ///
-    /// The reply has the outcomes of one or more leading requests, and the others have had no effect. The outcomes of a
-    /// retry have only their errors, values and sums, whether an edit was applied, and when a value that was read
-    /// expires.
+    /// A pipeline starts with a write, and has up to [`MAX_BATCH_KEYS`] requests. They may also be deletes and, between
+    /// nodes, atomic groups.
     pub fn pipeline(key: Key, requests: Vec<Request>) -> Group {
         Group { is_pipeline: true, ..Group::new(key, requests, None) }
     }
@@ -61,13 +61,19 @@ impl Group {
     }
 
     pub(super) fn validate(&self) -> Result<(), ServerError> {
-        let count = self.requests.len();
-        if count > MAX_GROUP_REQUESTS {
+        let (count, max) = (self.requests.len(), if self.is_pipeline { MAX_BATCH_KEYS } else { MAX_GROUP_REQUESTS });
+        if count > max {
             return Err(malformed(format!(
-                "there are {count} operations on one key, but the limit is {MAX_GROUP_REQUESTS}: send fewer at once"
+                "there are {count} operations on one key, but the limit is {max}: send fewer at once"
             )));
         }
+        if self.is_pipeline && !self.requests.first().is_some_and(Request::is_write) {
+            return Err(malformed("a pipeline must start with a write"));
+        }
         for request in &self.requests {
+            if request.may_wait() || request.operation().is_some() {
+                return Err(malformed("a request in a pipeline can neither wait nor have an operation id of its own"));
+            }
             if request.key() != Some(&self.key) {
                 return Err(malformed("all requests of a group must have its key"));
             }

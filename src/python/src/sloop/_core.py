@@ -4,7 +4,7 @@ import copy
 import math
 import os
 import random
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from datetime import datetime
 from time import monotonic
@@ -20,10 +20,11 @@ from ._hashing import hash_tag, partition_of
 from ._pool import Pool, target_of
 from ._protocol import Page, Request
 from ._routing import Target
+from ._runs import Runs
 from ._session import PING_TIMEOUT, Exchange
 from ._types import Change, Data, Duration, Entry, InspectedEntry, M, WriteResult, check_no_fields
 from ._writers import Writers, disambiguate
-from .errors import Error, ServerError, SiblingsError, Unavailable
+from .errors import Error, ServerError, SiblingsError
 
 T = TypeVar("T")
 
@@ -111,13 +112,6 @@ class _Call:
         self.failed_lookups = 0
 
     @property
-    def may_have_had_effect(self) -> bool:
-        """Whether a call that has finished was a write, and may have been applied."""
-        if isinstance(self.response, Error):
-            return not self.response.nothing_written
-        return self.request.kind in wire.WRITES
-
-    @property
     def is_searching(self) -> bool:
         """Whether the latest attempt was part of a search for a majority."""
         return self.seeks_majority and self.request.strict_timeout is not None
@@ -169,6 +163,10 @@ class _Call:
         return (error.retryable or is_unfit) and is_safe and self.failed_lookups < MAX_LOOKUPS
 
 
+def _may_have_had_effect(request: Request[Any], response: object) -> bool:
+    return not response.nothing_written if isinstance(response, Error) else request.kind in wire.WRITES
+
+
 def _missing_feature(request: Request[Any], features: int) -> str | None:
     """Returns what a request needs that a node with these features cannot do."""
     if request.kind == wire.PATCH and request.mode == wire.CLEAR_TTL and not features & wire.KEY_TTL:
@@ -199,34 +197,31 @@ class Core:
         return response
 
     async def execute_all(self, requests: list[Request[Any]], raise_on_error: bool) -> list[Any]:
-        """Executes requests concurrently, except that those for the same key run one after the other."""
-        calls = [_Call(request) for request in requests]
-        rounds: defaultdict[int, list[_Call]] = defaultdict(list)
-        counts: Counter[bytes] = Counter()
-        for call in calls:
-            rounds[counts[call.request.key]].append(call)
-            if call.request.key:
-                counts[call.request.key] += 1
-        # A write with an unknown outcome could overtake the key's next request, and an outage would cost each of them
-        # another timeout.
-        failures: dict[bytes, Error] = {}
-        for concurrent in rounds.values():
-            for call in concurrent:
-                if failure := failures.get(call.request.key):
-                    call.response = Unavailable(f"not sent, because an earlier request for the key failed: {failure}")
-            if to_send := [call for call in concurrent if call.request.key not in failures]:
-                await self._run(to_send)
-            for call in to_send:
-                if isinstance(call.response, Error) and (call.response.retryable or not call.response.nothing_written):
-                    failures[call.request.key] = call.response
-        for call in calls:
-            if raise_on_error and isinstance(error := call.response, Error):
-                if error.nothing_written and any(each.may_have_had_effect for each in calls):
+        """Executes requests concurrently, except that those for the same key run in order."""
+        responses: list[Any] = [None] * len(requests)
+        by_key: defaultdict[bytes | int, Runs] = defaultdict(lambda: Runs(responses))
+        for index, request in enumerate(requests):
+            by_key[request.key or index].append(index, request)
+        pending = list(by_key.values())
+        while pending:
+            calls = [_Call(runs.start()) for runs in pending]
+            await self._run(calls)
+            for runs, call in zip(pending, calls, strict=True):
+                if call.request.kind == wire.PIPELINE and isinstance(call.response, list):
+                    for request, response in zip(runs.requests, call.response, strict=False):
+                        if isinstance(response, Error):
+                            # This adds to the message whether anything was written.
+                            _Call(request).prepare_retry(response)
+                runs.finish(call.request, call.response)
+            pending = [runs for runs in pending if runs.requests]
+        for error in responses:
+            if raise_on_error and isinstance(error, Error):
+                if error.nothing_written and any(map(_may_have_had_effect, requests, responses)):
                     error.nothing_written = False
                     cause = str(error).removesuffix("; nothing was written")
                     error.args = (f"one request failed ({cause}); other writes of the pipeline may have been applied",)
                 raise error
-        return [call.response for call in calls]
+        return responses
 
     async def _run(self, calls: list[_Call]) -> None:
         """Gives each call an operation ID if it needs one, and then a response or an `Error`."""

@@ -50,13 +50,14 @@ LOOKUP = 32
 
 # Kinds of requests.
 GET, PUT, DELETE, SIBLINGS, KEYS, PING, INFO, RING, EDIT = 0x01, 0x02, 0x03, 0x04, 0x05, 0x07, 0x08, 0x0A, 0x0B
-PATCH, CHANGES = 0x0E, 0x0F
-WRITES = frozenset({PUT, PATCH, DELETE, EDIT})
+PIPELINE, PATCH, CHANGES = 0x0C, 0x0E, 0x0F
+WRITES = frozenset({PUT, PATCH, DELETE, EDIT, PIPELINE})
 _WITH_OPTIONS = WRITES | {GET, KEYS, CHANGES}
 
 # Kinds of responses.
 READ_RESULT, WRITE_RESULT, VERSION_LIST, PAGE, PONG = 0x81, 0x82, 0x84, 0x85, 0x87
 NODE_INFO, RING_MAP, EDIT_RESULT, PROGRESS, CHANGED_KEYS, ERROR = 0x88, 0x89, 0x8B, 0x8C, 0x8F, 0xFF
+OUTCOMES = 0x8D
 
 # Request options.
 STRICT, RETRY, STALENESS, TTL, EXPIRY, AFTER, SEND_TIME, WANTS_NAMES = 1, 2, 4, 8, 16, 32, 64, 128
@@ -207,6 +208,12 @@ class Request(Generic[T]):
                 body += bytes16(self.operation)
         return _HEADER.pack(9 + len(body) + len(self.tail), request_id, self.kind) + body + self.tail
 
+    def encode_in_pipeline(self) -> bytes:
+        """Returns the kind and the body. The timeout, the send time and the operation ID are the pipeline's."""
+        options = _OPTIONS.pack(self.quorum, self.flags & ~SEND_TIME, 0) + self.bound
+        operation = bytes16(b"") if self.kind in WRITES else b""
+        return bytes([self.kind]) + self.head + options + self.mode + operation + self.tail
+
 
 class Welcome(NamedTuple):
     """A node's reply to the handshake."""
@@ -307,6 +314,8 @@ class Reader:
             return self.edit_result()
         if kind == ERROR:
             return self.error()
+        if kind == OUTCOMES:
+            return self.list_of(lambda: self.response(self.u8()))
         if kind in (PONG, PROGRESS):
             return None
         if kind == PAGE:

@@ -276,13 +276,7 @@ impl<'a> Batch<'a> {
             written_at,
             expires_at,
         });
-        ReadResult {
-            siblings: sibling.into_iter().collect(),
-            context: revision_context(key, revision),
-            quorum: QuorumReport::default(),
-            fields_expire_at: None,
-            replica_names: Vec::new(),
-        }
+        read_result(key, sibling)
     }
 
     /// Returns the result of an operation, or `None` if the operation is new and may be applied.
@@ -422,6 +416,17 @@ impl<'a> Batch<'a> {
             self.written_at = self.now;
         }
         self.is_changed = true;
+    }
+}
+
+#[inline]
+fn read_result(key: &Key, sibling: Option<Sibling>) -> ReadResult {
+    ReadResult {
+        context: revision_context(key, sibling.as_ref().map_or(0, |sibling| sibling.dot.counter)),
+        siblings: sibling.into_iter().collect(),
+        quorum: QuorumReport::default(),
+        fields_expire_at: None,
+        replica_names: Vec::new(),
     }
 }
 

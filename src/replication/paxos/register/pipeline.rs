@@ -4,7 +4,8 @@
 //! it comes first when it is sent again. The size of the stored outcomes is such a limit, so a retry loses none.
 //!
 //! ```text
-//! outcome = kind and flags u8, if NUMBER: varint, if VALUE: length varint, bytes
+//! outcome = kind and flags u8, if STATE: revision, written_at and expires_at (0 for never) as varints,
+//!           if SUM: varint, if VALUE: length varint, bytes
 //!         | GROUP u8, an outcome for each of the group's requests
 //!         | ERROR u8, error
 //! ```
@@ -12,19 +13,19 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_wire::codec::{Reader, flag, put_varint};
 use sloop_wire::error::{get_error, put_error};
+use sloop_wire::limits::MAX_PIPELINE_BYTES;
 use sloop_wire::message::{
-    EditResult, Group, Interpreter, Outcome, QuorumReport, ReadResult, Reply, Request, ServerError, Sibling,
-    WriteResult,
+    EditResult, Group, Interpreter, Outcome, Reply, Request, ServerError, Sibling, WriteResult, revision_context,
 };
 use sloop_wire::request::request_bytes;
 use sloop_wire::response::outcome_bytes;
 use sloop_wire::types::{Value, WallTime};
 
-use super::Batch;
+use super::{Batch, dot_of, read_result};
 use crate::causality::OperationResult;
 
 /// Maximum size of the stored outcomes of a pipeline, in bytes. That is enough for about 400 sums.
-pub(super) const MAX_STORED_BYTES: usize = 4_096;
+const MAX_STORED_BYTES: usize = 4_096;
 
 /// A repeated value is stored once but sent each time, so the reply is limited too: to [`MAX_STORED_BYTES`], plus this
 /// many times the size of the requests.
@@ -38,18 +39,20 @@ const NOT_APPLIED: u8 = 3;
 const GROUP: u8 = 4;
 const ERROR: u8 = 5;
 
-/// The sum of an edit, or the expiry time that a read has found.
-const NUMBER: u8 = 8;
+const SUM: u8 = 8;
 const VALUE: u8 = 16;
 /// The value is that of the last outcome that had one.
 const REPEATED_VALUE: u8 = 32;
 /// The value is that of the last request that had one.
 const REQUEST_VALUE: u8 = 64;
+/// The [`State`] differs from that of the last outcome, other than by the next revision for a write.
+const STATE: u8 = 128;
 
 impl Batch<'_> {
     /// Applies the requests up to the first that runs into a limit, but at least one, and returns their outcomes.
     pub(super) fn execute_pipeline(&mut self, requests: &[Request], result: &mut OperationResult) -> Outcome {
-        let max_reply_bytes = MAX_STORED_BYTES + MAX_REPLY_FACTOR * requests.iter().map(request_bytes).sum::<usize>();
+        let bytes: usize = requests.iter().map(request_bytes).sum();
+        let max_reply_bytes = MAX_STORED_BYTES + MAX_REPLY_FACTOR * bytes.min(MAX_PIPELINE_BYTES);
         let (mut stored, mut codec) = (BytesMut::new(), Codec::default());
         let (mut needed_bytes, mut reply_bytes) = (0, 0);
         let mut outcomes = Vec::with_capacity(requests.len());
@@ -110,9 +113,18 @@ pub(super) fn decode_outcomes(pipeline: &Group, stored: &Value) -> Option<Outcom
     Some(Ok(Reply::Group(outcomes)))
 }
 
-/// Encodes or decodes consecutive outcomes. It holds the values that the next one can refer to.
+/// What an outcome says about the key, besides its value.
+#[derive(Clone, Copy, Default, PartialEq)]
+struct State {
+    revision: u64,
+    written_at: WallTime,
+    expires_at: Option<WallTime>,
+}
+
+/// Encodes or decodes consecutive outcomes. It holds what the next one can refer to.
 #[derive(Default)]
 struct Codec {
+    state: State,
     outcome_value: Option<Value>,
     request_value: Option<Value>,
 }
@@ -120,20 +132,25 @@ struct Codec {
 impl Codec {
     /// Appends the outcome of a request. Returns false if that takes `out` past [`MAX_STORED_BYTES`].
     fn put(&mut self, out: &mut BytesMut, request: &Request, outcome: &Outcome) -> bool {
-        let (kind, number, value) = match outcome {
-            Ok(Reply::Read(read)) => {
-                let found = read.siblings.first();
-                let expires_at = found.and_then(|found| found.expires_at).map_or(0, |time| time.0);
-                (READ, expires_at, found.map(|found| &found.value))
+        let (kind, state, sum, value) = match outcome {
+            Ok(Reply::Read(read)) => match read.siblings.first() {
+                Some(&Sibling { dot, written_at, expires_at, ref value, .. }) => {
+                    (READ, State { revision: dot.counter, written_at, expires_at }, 0, Some(value))
+                }
+                None => (READ, self.state, 0, None),
+            },
+            &Ok(Reply::Write(WriteResult { dot, written_at, expires_at, .. })) => {
+                (WRITE, State { revision: dot.counter, written_at, expires_at }, 0, None)
             }
-            Ok(Reply::Edit(edit)) => {
-                (if edit.applied { APPLIED } else { NOT_APPLIED }, edit.sum.cast_unsigned(), edit.previous.as_ref())
+            &Ok(Reply::Edit(EditResult { applied, ref previous, sum, expires_at, revision, .. })) => {
+                let kind = if applied { APPLIED } else { NOT_APPLIED };
+                (kind, State { revision, expires_at, ..self.state }, sum, previous.as_ref())
             }
             Ok(Reply::Group(outcomes)) => {
                 out.put_u8(GROUP);
                 return request.parts().iter().zip(outcomes).all(|(part, outcome)| self.put(out, part, outcome));
             }
-            Ok(_) => (WRITE, 0, None),
+            Ok(_) => return false,
             Err(error) => {
                 out.put_u8(ERROR);
                 put_error(out, error);
@@ -147,15 +164,21 @@ impl Codec {
             Some(value) if value.len() > MAX_STORED_BYTES => return false,
             Some(_) => VALUE,
         };
-        out.put_u8(kind | flag(number > 0, NUMBER) | source);
-        if number > 0 {
-            put_varint(out, number);
+        let is_expected = state == self.expected_state(kind);
+        out.put_u8(kind | flag(!is_expected, STATE) | flag(sum != 0, SUM) | source);
+        if !is_expected {
+            for number in [state.revision, state.written_at.0, state.expires_at.map_or(0, |time| time.0)] {
+                put_varint(out, number);
+            }
+        }
+        if sum != 0 {
+            put_varint(out, sum.cast_unsigned());
         }
         if let (VALUE, Some(value)) = (source, value) {
             put_varint(out, value.len() as u64);
             out.put_slice(value.as_bytes());
         }
-        self.remember(request, value);
+        self.remember(request, state, value);
         out.len() <= MAX_STORED_BYTES
     }
 
@@ -168,8 +191,14 @@ impl Codec {
             let outcomes: Option<_> = request.parts().iter().map(|part| self.get(from, part)).collect();
             return Some(Ok(Reply::Group(outcomes?)));
         }
-        let number = if flags & NUMBER == 0 { 0 } else { from.varint("number").ok()? };
-        let value = match flags & !(KIND | NUMBER) {
+        let mut state = self.expected_state(flags & KIND);
+        if flags & STATE != 0 {
+            state.revision = from.varint("revision").ok()?;
+            state.written_at = WallTime(from.varint("written at").ok()?);
+            state.expires_at = Some(WallTime(from.varint("expires at").ok()?)).filter(|time| time.0 > 0);
+        }
+        let sum = if flags & SUM == 0 { 0 } else { from.varint("sum").ok()?.cast_signed() };
+        let value = match flags & !(KIND | STATE | SUM) {
             0 => None,
             VALUE => {
                 let length = from.varint_count("value", MAX_STORED_BYTES, 1).ok()?;
@@ -179,30 +208,32 @@ impl Codec {
             REQUEST_VALUE => self.request_value.clone(),
             _ => return None,
         };
-        self.remember(request, value.as_ref());
+        self.remember(request, state, value.as_ref());
+        let State { revision, written_at, expires_at } = state;
+        let (key, dot) = (request.key()?, dot_of(revision));
         Some(Ok(match flags & KIND {
-            READ => {
-                let expires_at = (number > 0).then_some(WallTime(number));
-                Reply::Read(ReadResult {
-                    siblings: Vec::from_iter(value.map(|value| Sibling { value, expires_at, ..Sibling::default() })),
-                    context: Bytes::new(),
-                    quorum: QuorumReport::default(),
-                    fields_expire_at: None,
-                    replica_names: Vec::new(),
-                })
+            READ => Reply::Read(read_result(
+                key,
+                value.map(|value| Sibling { dot, field: None, value, written_at, expires_at }),
+            )),
+            WRITE => {
+                let context = revision_context(key, if request.is_delete() { 0 } else { revision });
+                Reply::Write(WriteResult { dot, context, written_at, expires_at, ..WriteResult::default() })
             }
-            WRITE => Reply::Write(WriteResult::default()),
-            kind @ (APPLIED | NOT_APPLIED) => Reply::Edit(EditResult {
-                applied: kind == APPLIED,
-                previous: value,
-                sum: number.cast_signed(),
-                ..EditResult::default()
-            }),
+            kind @ (APPLIED | NOT_APPLIED) => {
+                let applied = kind == APPLIED;
+                Reply::Edit(EditResult { applied, previous: value, sum, expires_at, revision, ..EditResult::default() })
+            }
             _ => return None,
         }))
     }
 
-    fn remember(&mut self, request: &Request, outcome_value: Option<&Value>) {
+    fn expected_state(&self, kind: u8) -> State {
+        State { revision: self.state.revision.wrapping_add(matches!(kind, WRITE | APPLIED).into()), ..self.state }
+    }
+
+    fn remember(&mut self, request: &Request, state: State, outcome_value: Option<&Value>) {
+        self.state = state;
         if let Some(value) = outcome_value {
             self.outcome_value = Some(value.clone());
         }

@@ -533,16 +533,6 @@ fn outcomes_of(outcome: Outcome) -> Vec<Outcome> {
     outcomes
 }
 
-/// Describes what the retry of a pipeline must preserve of an outcome.
-fn essence(outcome: &Outcome) -> String {
-    match outcome {
-        Ok(Reply::Read(read)) => format!("{:?}", read.siblings.first().map(|found| (&found.value, found.expires_at))),
-        Ok(Reply::Edit(edit)) => format!("{:?}", (edit.applied, &edit.previous, edit.sum)),
-        Ok(Reply::Group(outcomes)) => outcomes.iter().map(essence).collect(),
-        other => format!("{:?}", other.as_ref().map(drop)),
-    }
-}
-
 fn pipelined_request(kind: u8) -> Request {
     let get = || Request::Get(Get::new(key()));
     let set = |text: &str, condition| edit(1, 1, Change::Set { value: value(text), condition, keeps_expiry: false });
@@ -554,13 +544,15 @@ fn pipelined_request(kind: u8) -> Request {
         8 => put(1, 1, &"a".repeat(3_000), WriteMode::Blind),
         9 => set(&"b".repeat(5_000), SetCondition::Always),
         10 => set("1", SetCondition::IfAbsent),
+        11 => delete(1, 1, WriteMode::Blind),
+        12 => put(1, 1, "2", WriteMode::Absent),
         _ => Request::Group(Group::new(key(), vec![get(), edit(1, 1, Change::Add(1)), get()], None)),
     }
 }
 
 proptest! {
     #[test]
-    fn pipeline_equals_its_leading_requests(kinds in prop::collection::vec(0..12u8, 1..60)) {
+    fn pipeline_equals_its_leading_requests(kinds in prop::collection::vec(0..14u8, 1..60)) {
         let requests: Vec<_> = kinds.into_iter().map(pipelined_request).collect();
         let (mut pipelined, mut single) = (TestKey::new(), TestKey::new());
         let request = retry(&pipeline(requests.clone()));
@@ -570,7 +562,7 @@ proptest! {
             let before = single.get();
             prop_assert_eq!(outcome, &single.run(&numbered_if_write(request, index)));
             match repeated.get(index) {
-                Some(repeated) => prop_assert_eq!(essence(repeated), essence(outcome)),
+                Some(repeated) => prop_assert_eq!(repeated, outcome),
                 None => prop_assert_eq!(single.get(), before, "a retry leaves out only what has no effect"),
             }
         }
@@ -587,7 +579,7 @@ fn pipeline_ends_where_its_outcomes_cannot_be_stored() {
     let mut k = TestKey::new();
     let adds = pipeline(vec![Request::Edit(Edit::new(key(), Change::Add(1))); 5_000]);
     let applied = outcomes_of(k.run(&adds)).len();
-    assert!((1_000..2_000).contains(&applied), "{applied}");
+    assert!((1_000..1_500).contains(&applied), "{applied}");
     assert_eq!((outcomes_of(k.run(&retry(&adds))).len(), k.get().0), (applied, Some(value(&applied.to_string()))));
 }
 

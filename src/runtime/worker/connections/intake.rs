@@ -338,6 +338,7 @@ impl Received {
         match self {
             Received::Request(request) => match &**request {
                 ReceivedRequest::Binary(_, ClientRequest::Batch(batch)) => batch.len().max(1),
+                ReceivedRequest::Binary(_, ClientRequest::Single(request)) => request.parts().len().max(1),
                 _ => 1,
             },
             Received::Malformed(..) | Received::Disconnect(_) => 1,

@@ -7,16 +7,14 @@ use std::mem;
 
 use sloop_replication::limits::MIN_LARGE_SET_BYTES;
 use sloop_resp::Format;
-use sloop_wire::limits::MAX_KEY_BYTES;
+use sloop_wire::limits::{MAX_BATCH_KEYS, MAX_KEY_BYTES, MAX_PIPELINE_BYTES};
 use sloop_wire::message::{Edit, Group, Outcome, Reply, Request, ServerError};
 use sloop_wire::request::request_bytes;
 
 use super::{MAX_HELD_BYTES, Step, Steps, Target, as_sent};
-use crate::net::MAX_CLIENT_REQUESTS;
 use crate::net::batch::value_bytes;
 
-/// Maximum size of the requests in a pipeline. A proposer drops only small requests if the network has held them up.
-const MAX_PIPELINE_BYTES: usize = MIN_LARGE_SET_BYTES - 2 * MAX_KEY_BYTES;
+const _: () = assert!(MAX_PIPELINE_BYTES + 2 * MAX_KEY_BYTES < MIN_LARGE_SET_BYTES);
 
 /// While fewer keys than this have steps that may start, buffered commands are read first, so that they join the runs.
 const READ_AHEAD_KEYS: usize = 8;
@@ -37,14 +35,14 @@ pub(super) struct Run {
 
 impl Default for Run {
     fn default() -> Run {
-        Run { followers: 0, limit: MAX_CLIENT_REQUESTS, program: None }
+        Run { followers: 0, limit: MAX_BATCH_KEYS, program: None }
     }
 }
 
 impl Run {
     /// Returns whether the step's outcome concerns later steps.
     pub(super) fn affects_others(&self) -> bool {
-        self.followers > 0 || self.limit < MAX_CLIENT_REQUESTS
+        self.followers > 0 || self.limit < MAX_BATCH_KEYS
     }
 
     /// Makes the step's next attempt include no other step.
@@ -157,7 +155,7 @@ impl Steps {
         if let Some(next) = self.pipeline.successor(position)
             && let (Step::Request { run, .. }, ..) = self.pipeline.get_mut(next)
         {
-            run.limit = next_limit.min(MAX_CLIENT_REQUESTS);
+            run.limit = next_limit.min(MAX_BATCH_KEYS);
         }
         self.pipeline.finish(position);
     }

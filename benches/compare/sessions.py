@@ -11,7 +11,7 @@ so in both systems it is on two disks before it counts as done. Rounds begin onc
 created. CPU time and bytes cover all three servers and their children. The exit status is 1 if any reply is wrong.
 
 A second part, which takes a minute, sends pipelines of 100 `INCR`s on one key over one connection at a time. Each
-pipeline to the primary ends with one `WAITAOF`.
+pipeline to the primary ends with a `WAIT` and a `WAITAOF`.
 """
 
 import gc
@@ -189,27 +189,36 @@ def start(workspace, options, program):
     return cluster, [port + 2 for port in cluster.ports]
 
 
-def measure_pipelines(workspace, options, program):
-    """Returns the server's name and its figures. Each port gets an equal share of the time."""
-    cluster, ports = start(workspace, options, program)
-    request, lines = command(b"INCR", b"counter") * PIPELINE_DEPTH, PIPELINE_DEPTH
-    if program != "sloop":
-        request += command(b"WAITAOF", b"1", b"1", b"0")
-        lines += 3
-    count, failed, latencies = 0, 0, []
-    cpu_seconds, started_at = cluster.settle(5), time.monotonic()
+def send_pipelines(workspace, ports, key, seconds, waits):
+    """Increments a new key through each port in turn. Returns the latencies, and the number of wrong pipelines."""
+    request = command(b"INCR", key) * PIPELINE_DEPTH
+    if waits:
+        # A replica answers the first request for its offset before its fsync. Without another, which the WAIT causes,
+        # each pipeline would wait for the replicas' report of every second.
+        request += command(b"WAIT", b"1", b"0") + command(b"WAITAOF", b"1", b"1", b"0")
+    latencies, failed = [], 0
     for port in ports:
-        stream = connect(workspace, port)
-        end = time.monotonic() + (1 if options.quick else PIPELINE_SECONDS) / len(ports)
+        stream, end = connect(workspace, port), time.monotonic() + seconds / len(ports)
         while (sent_at := time.monotonic()) < end:
             stream.sendall(request)
-            data = b""
-            while data.count(b"\n") < lines:
+            data, count = b"", len(latencies) * PIPELINE_DEPTH
+            while data.count(b"\n") < PIPELINE_DEPTH + (4 if waits else 0):
                 data += stream.recv(65536) or sys.exit("a server has closed its connection")
             latencies.append(time.monotonic() - sent_at)
             last = b"\n:%d\r\n" % (count + PIPELINE_DEPTH)
             failed += not data.startswith(b":%d\r\n" % (count + 1)) or last not in data or b"-" in data
-            count += PIPELINE_DEPTH
+    return latencies, failed
+
+
+def measure_pipelines(workspace, options, program):
+    """Returns the server's name and its figures."""
+    cluster, ports = start(workspace, options, program)
+    waits, seconds = program != "sloop", 1 if options.quick else PIPELINE_SECONDS
+    # A new replica acknowledges nothing until it has rewritten its AOF.
+    send_pipelines(workspace, ports, b"warm-up", 1, waits)
+    cpu_seconds, started_at = cluster.settle(5), time.monotonic()
+    latencies, failed = send_pipelines(workspace, ports, b"counter", seconds, waits)
+    count = len(latencies) * PIPELINE_DEPTH
     return cluster.name, {
         "ops_per_second": count / (time.monotonic() - started_at),
         "p99_ms": sorted(latencies)[len(latencies) * 99 // 100] * 1000,

@@ -54,9 +54,12 @@ def test_pipeline_error_covers_all_writes(client, key):
 def test_pipeline_stops_for_a_key_after_an_unknown_outcome(proxied, proxy, key):
     key = f"={key}"
     proxy.faults.append(Fault(False, 201))
-    pipeline = proxied.pipeline().put(key, "1").put(key, "2").add(f"{key}:count").add(f"{key}:count")
-    unknown, skipped, _, added = pipeline.execute(raise_on_error=False)
-    assert not unknown.nothing_written and skipped.nothing_written and added.sum == 2
+    # A put with an operation ID is sent on its own.
+    pipeline = proxied.pipeline().put(key, "1").get(key).put(key, "2").put(key, "3", operation="own")
+    pipeline.add(f"{key}:count").add(f"{key}:count")
+    *errors, _, added = pipeline.execute(raise_on_error=False)
+    assert [error.nothing_written for error in errors] == [False, True, False, True] and added.sum == 2
+    assert str(errors[-1]).startswith("not sent")
     assert not proxied.get(key)
 
 

@@ -27,7 +27,7 @@ const LIMIT_GROWTH: usize = 8;
 pub(super) struct Run {
     /// Number of later steps that its current attempt includes.
     pub(super) followers: usize,
-    /// Maximum length of a run that starts with it. Otherwise, runs that keep being cut short would take quadratic time.
+    /// Maximum length of a run that starts with it, without which runs that keep being cut short take quadratic time.
     limit: usize,
     /// For a read, the program that computes its reply in a pipeline. The whole value could be too large for that.
     program: Option<Box<Request>>,

@@ -1,7 +1,7 @@
 //! Writes flushes. They are ingested directly as tables, bypassing fjall's journal and memtables.
 
 use std::sync::PoisonError;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, Release};
 
 use sloop_store::{Flush, FlushPart};
 
@@ -100,6 +100,7 @@ impl Tree {
             ingestion.finish().map_err(failed)
         });
         self.update_filters();
+        self.generation.writes.fetch_add(1, Release);
         written.inspect_err(|error| self.lsm.space.record_failure(error))
     }
 }

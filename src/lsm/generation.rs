@@ -6,6 +6,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock, PoisonError};
 
 use fjall::{Database, Keyspace};
@@ -21,14 +22,16 @@ const COMPLETE_KEY: &[u8] = b"mcomplete";
 /// Shared by all handles to a keyspace. It removes the files of a deleted keyspace when the last handle is dropped, so
 /// that reads in progress can finish.
 pub(super) struct Generation {
-    number: u64,
+    pub(super) number: u64,
+    /// Number of ingestions since the keyspace was opened.
+    pub(super) writes: AtomicU64,
     deleted: OnceLock<Keyspace>,
     pub(super) filters: Arc<KeyspaceFilters>,
 }
 
 impl Generation {
     fn new(number: u64) -> Arc<Generation> {
-        Arc::new(Generation { number, deleted: OnceLock::new(), filters: Arc::default() })
+        Arc::new(Generation { number, writes: AtomicU64::new(0), deleted: OnceLock::new(), filters: Arc::default() })
     }
 }
 

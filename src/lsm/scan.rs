@@ -1,13 +1,14 @@
 //! Scans of a partition, one page at a time.
 
 use std::ops::Range;
+use std::sync::atomic::Ordering::Acquire;
 
 use fjall::{KvPair, Slice};
 use sloop_replication::io::{Scan, ScanPage};
 use sloop_store::UnflushedKey;
 use sloop_store::keyspace::KeyspaceError;
-use sloop_store::read::ReadTree;
-use sloop_store::scan::read_page;
+use sloop_store::read::{ReadTree, TreeRevision};
+use sloop_store::scan::{Readahead, read_page};
 use sloop_wire::DecodeError;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
@@ -19,14 +20,24 @@ impl Tree {
     ///
     /// # Errors
     /// Fails on an I/O error or a corrupt block.
-    pub fn scan(&self, ring: Ring, scan: Scan, newer: Vec<UnflushedKey>) -> Result<ScanPage, LsmError> {
-        read_page(self, ring, &scan, newer)
+    pub fn scan(
+        &self,
+        ring: Ring,
+        scan: Scan,
+        newer: Vec<UnflushedKey>,
+        readahead: &mut Readahead,
+    ) -> Result<ScanPage, LsmError> {
+        read_page(self, ring, &scan, newer, readahead)
     }
 }
 
 impl ReadTree for Tree {
     type Bytes = Slice;
     type Error = LsmError;
+
+    fn revision(&self) -> TreeRevision {
+        TreeRevision { generation: self.generation.number, writes: self.generation.writes.load(Acquire) }
+    }
 
     fn value(&self, key: &[u8]) -> Result<Option<Slice>, LsmError> {
         self.read_value(key).map_err(|cause| self.read_error(cause))

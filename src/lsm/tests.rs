@@ -5,6 +5,7 @@ use rustix::io::Errno;
 use sloop_replication::io::{Hint, KeyDigest, Scan, ScanMode};
 use sloop_replication::merkle::{LeafIndex, LeafSet, key_digest};
 use sloop_store::fixtures::{TestShard, flush_at, flush_of, key, ring, versions_of, with_value};
+use sloop_store::scan::Readahead;
 use sloop_store::{Flush, UnflushedKey, fixtures};
 use sloop_wire::types::{ActorId, Dot, Key, NodeId, WallTime};
 use tempfile::TempDir;
@@ -161,7 +162,9 @@ fn scan_merges_tree_with_memtable() {
         let mode = ScanMode::Versions { known: known.clone(), max_bytes: 1_000 };
         let wanted = |key: &Key| scan(LeafSet::ALL, after.clone(), mode.clone()).covers(ring(), key);
         let newer = newer.iter().filter(|unflushed| wanted(&unflushed.key)).cloned().collect();
-        let page = only_tree(&lsm).scan(ring(), scan(LeafSet::ALL, after.clone(), mode), newer).unwrap();
+        let page = only_tree(&lsm)
+            .scan(ring(), scan(LeafSet::ALL, after.clone(), mode), newer, &mut Readahead::default())
+            .unwrap();
         assert!(page.encoded.bytes() < 1_200, "the page is bounded");
         for (matched, on_page) in matched.iter_mut().zip(&page.matched) {
             *matched |= on_page;
@@ -186,7 +189,9 @@ fn digest_scan_returns_only_requested_leaves() {
     entries[9].1 = Arc::new(entries[9].1.create(Dot { actor: ActorId(9), counter: 9 }, write).unwrap().versions);
     write_keys(&lsm, &entries);
     let digests = |leaves, after, max| {
-        only_tree(&lsm).scan(ring(), scan(leaves, after, ScanMode::Digests { max }), vec![]).unwrap()
+        only_tree(&lsm)
+            .scan(ring(), scan(leaves, after, ScanMode::Digests { max }), vec![], &mut Readahead::default())
+            .unwrap()
     };
     let leaf = |key: &Key| LeafIndex::of(ring(), key);
     let leaves: LeafSet = [leaf(&entries[9].0), leaf(&entries[30].0)].into_iter().collect();
@@ -216,7 +221,12 @@ fn scan_skips_values_of_other_leaves() {
     }
     let digests = |n: usize| {
         let leaves = [leaf(&entries[n].0)].into_iter().collect();
-        only_tree(&lsm).scan(ring(), scan(leaves, None, ScanMode::Digests { max: 10 }), vec![])
+        only_tree(&lsm).scan(
+            ring(),
+            scan(leaves, None, ScanMode::Digests { max: 10 }),
+            vec![],
+            &mut Readahead::default(),
+        )
     };
     assert!(digests(0).is_err());
     let page = digests(1).unwrap();
@@ -265,7 +275,7 @@ fn undecodable_key_does_not_fail_its_partition() {
     let error = lsm.get(&broken).unwrap_err();
     assert!(error.is_undecodable() && error.to_string().contains("Delete the key"), "{error}");
     let all = scan(LeafSet::ALL, None, ScanMode::Digests { max: 10 });
-    let page = only_tree(&lsm).scan(ring(), all, vec![]).unwrap();
+    let page = only_tree(&lsm).scan(ring(), all, vec![], &mut Readahead::default()).unwrap();
     assert_eq!(page.digests.iter().map(|name| &name.key).collect::<Vec<_>>(), [&entries[0].0, &entries[2].0]);
     assert_eq!(lsm.snapshot().map(Result::unwrap).count(), 2);
     only_tree(&lsm).verify_partition(ring(), Partition(0)).unwrap();

@@ -13,7 +13,8 @@ use super::ring::{Partition, Ring};
 use super::types::{Key, hash_tag};
 
 /// Maximum number of partitions that have been requested but not yet returned to the caller. Each partition costs a
-/// round trip, so without prefetching a listing would spend most of its time waiting.
+/// round trip, so without prefetching a listing would spend most of its time waiting. The limit is reached only while
+/// partitions fit on one page: a caller may never get to the next large one, for which its replicas hold buffers.
 const PREFETCH: u16 = 8;
 
 /// The limit that applies instead of [`PREFETCH`] while pages are empty. Empty pages need no memory, and cost little
@@ -133,6 +134,8 @@ pub struct Pager<E> {
     next_partition: u16,
     /// Whether the cursor's partition needs another request.
     needs_request: bool,
+    /// The number of consecutive pages that have ended their partition.
+    final_pages: u16,
     /// The number of consecutive pages without keys.
     empty_pages: u16,
     /// Results that have arrived out of order.
@@ -146,6 +149,7 @@ impl<E> Pager<E> {
             next_partition: cursor.partition,
             cursor,
             needs_request: false,
+            final_pages: 0,
             empty_pages: 0,
             results: BTreeMap::new(),
         }
@@ -163,7 +167,7 @@ impl<E> Pager<E> {
             return Some((Partition(self.cursor.partition), self.cursor.after.clone()));
         }
         let partition = self.next_partition;
-        let prefetch = self.empty_pages.clamp(PREFETCH, PREFETCH_WHILE_EMPTY);
+        let prefetch = self.empty_pages.clamp(PREFETCH, PREFETCH_WHILE_EMPTY).min(self.final_pages + 1);
         if partition >= self.cursor.end || partition - self.cursor.partition >= prefetch {
             return None;
         }
@@ -183,6 +187,7 @@ impl<E> Pager<E> {
         self.needs_request = true;
         if let Ok(page) = &result {
             self.empty_pages = if page.keys.is_empty() { self.empty_pages.saturating_add(1) } else { 0 };
+            self.final_pages = if page.next.is_none() { self.final_pages + 1 } else { 0 };
             self.cursor.after = page.next.clone();
             self.needs_request = page.next.is_some();
             self.cursor.partition += u16::from(page.next.is_none());
@@ -239,6 +244,23 @@ mod tests {
         }
         let finished = Cursor { partition: 16, after: None, ..cursor };
         assert!(finished.partition().is_none() && finished.split(3) == [finished.clone()]);
+    }
+
+    #[test]
+    fn only_small_partitions_are_prefetched() {
+        let requests_after = |pages: usize, next: Option<Key>| {
+            let mut pager = Pager::<()>::new(Cursor::start(Ring::new(64), b""));
+            let mut in_flight = 0;
+            for _ in 0..pages {
+                in_flight += std::iter::from_fn(|| pager.next_request()).count();
+                let page = Page { keys: vec![key("a")], next: next.clone(), ..Page::default() };
+                pager.on_result(pager.cursor().partition().unwrap(), Ok(page));
+                pager.take().unwrap().unwrap();
+            }
+            in_flight + std::iter::from_fn(|| pager.next_request()).count() - pages
+        };
+        assert_eq!([0, 1, 20].map(|pages| requests_after(pages, None)), [1, 2, 8]);
+        assert_eq!(requests_after(20, Some(key("a"))), 1);
     }
 
     /// Every page has one key. Pages arrive in the opposite order of their requests, and every third request fails.

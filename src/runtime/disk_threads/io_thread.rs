@@ -8,12 +8,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
+use flume::RecvTimeoutError;
 use sloop_lsm::{Lsm, LsmError};
 use sloop_replication::causality::VersionSet;
 use sloop_replication::causality::deletion::QueuePage;
 use sloop_replication::changes::LogPage;
 use sloop_replication::ids::ScanId;
 use sloop_replication::io::{LoadMode, Scan, ScanPage, Unreadable};
+use sloop_store::scan::Readahead;
 use sloop_store::{DiskError, Fetch, Flush, PartitionKey, QueueRead, UnflushedKey};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key};
@@ -38,6 +40,9 @@ const MIN_BULK_READ_BYTES: usize = 256 * 1024;
 
 /// Interval at which [`wait_while`] checks its condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Time without a scan after which the buffers of abandoned listings are freed.
+const READAHEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A job that a worker submits to its I/O threads.
 #[derive(Debug)]
@@ -90,12 +95,15 @@ pub struct IoThreads {
 struct Queues {
     reads: ReaderPool<PointReader>,
     values: flume::Sender<Option<Task>>,
-    scans: flume::Sender<Option<Task>>,
+    scans: flume::Sender<Option<ScanTask>>,
     writes: flume::Sender<Option<Task>>,
     is_closed: AtomicBool,
 }
 
-/// A job of a thread other than the readers. The flag is set once the worker has exited.
+/// A job of the scan thread.
+type ScanTask = Box<dyn FnOnce(&IoContext, &mut Readahead) + Send>;
+
+/// A job of the thread for large values or for flushes. The flag is set once the worker has exited.
 type Task = Box<dyn FnOnce(&IoContext, &AtomicBool) + Send>;
 
 /// A job of the reader pool.
@@ -121,14 +129,14 @@ impl IoThreads {
         let (writes, write_tasks) = flume::unbounded();
         let queues = Arc::new(Queues { reads, values, scans, writes, is_closed: AtomicBool::new(false) });
         let mut io = IoThreads { queues, threads: Vec::new() };
-        let threads = [("values", 0, value_tasks), ("scan", IO_THREAD_NICE, scan_tasks), ("store", 0, write_tasks)];
-        for (name, nice, tasks) in threads {
+        for (name, tasks) in [("values", value_tasks), ("store", write_tasks)] {
             let (context, queues) = (Arc::clone(&context), Arc::clone(&io.queues));
-            io.threads.push(Builder::new().name(format!("{name}-{core}")).spawn(move || {
-                lower_priority(nice);
-                context.run_tasks(&tasks, &queues.is_closed);
-            })?);
+            let run = move || context.run_tasks(&tasks, &queues.is_closed);
+            io.threads.push(Builder::new().name(format!("{name}-{core}")).spawn(run)?);
         }
+        let queues = Arc::clone(&io.queues);
+        let run = move || context.run_scans(&scan_tasks, &queues.is_closed);
+        io.threads.push(Builder::new().name(format!("scan-{core}")).spawn(run)?);
         let queues = Arc::clone(&io.queues);
         io.threads.push(Builder::new().name(reader_name).spawn(move || queues.reads.run(&reader))?);
         Ok(io)
@@ -156,29 +164,30 @@ impl Drop for IoThreads {
     fn drop(&mut self) {
         self.queues.is_closed.store(true, Relaxed);
         self.queues.reads.close();
-        for tasks in [&self.queues.values, &self.queues.scans, &self.queues.writes] {
-            // The send fails only if the thread has already exited.
-            let _ = tasks.send(None);
-        }
+        // A send fails only if the thread has already exited.
+        let _ = self.queues.values.send(None);
+        let _ = self.queues.scans.send(None);
+        let _ = self.queues.writes.send(None);
     }
 }
 
 impl Queues {
     fn submit(&self, job: IoJob) {
-        let (tasks, task): (_, Task) = match job {
-            IoJob::Fetch(keys) => return self.reads.submit(keys.into_iter().map(Read::Key)),
-            IoJob::ReadQueue(read) => return self.reads.submit([Read::Queue(Box::new(read))]),
-            IoJob::Scan { id, scan, unflushed } => (&self.scans, Box::new(move |io, _| io.scan(id, scan, unflushed))),
+        // A send fails only if the node is stopping.
+        match job {
+            IoJob::Fetch(keys) => self.reads.submit(keys.into_iter().map(Read::Key)),
+            IoJob::ReadQueue(read) => self.reads.submit([Read::Queue(Box::new(read))]),
+            IoJob::Scan { id, scan, unflushed } => {
+                let task: ScanTask = Box::new(move |io, readahead| io.scan(id, scan, unflushed, readahead));
+                let _ = self.scans.send(Some(task));
+            }
             IoJob::Flush { flush, is_urgent } => {
                 let nice = if is_urgent { 0 } else { IO_THREAD_NICE };
-                (
-                    &self.writes,
-                    Box::new(move |io, is_closed| run_with_priority(nice, || io.write_flush(&flush, is_closed))),
-                )
+                let task: Task =
+                    Box::new(move |io, is_closed| run_with_priority(nice, || io.write_flush(&flush, is_closed)));
+                let _ = self.writes.send(Some(task));
             }
-        };
-        // The send fails only if the node is stopping.
-        let _ = tasks.send(Some(task));
+        }
     }
 }
 
@@ -235,12 +244,30 @@ impl IoContext {
         }
     }
 
-    fn scan(&self, id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey>) {
+    /// Runs scans in order, at a low priority, until the worker has exited.
+    fn run_scans(&self, tasks: &flume::Receiver<Option<ScanTask>>, is_closed: &AtomicBool) {
+        lower_priority(IO_THREAD_NICE);
+        let mut readahead = Readahead::default();
+        loop {
+            let task = if readahead.is_empty() {
+                tasks.recv().map_err(RecvTimeoutError::from)
+            } else {
+                tasks.recv_timeout(READAHEAD_TIMEOUT)
+            };
+            match task {
+                Ok(Some(task)) if !is_closed.load(Relaxed) => task(self, &mut readahead),
+                Err(RecvTimeoutError::Timeout) => readahead = Readahead::default(),
+                _ => return,
+            }
+        }
+    }
+
+    fn scan(&self, id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey>, readahead: &mut Readahead) {
         let partition = scan.partition;
         let page = self
             .lsm
             .tree_of(partition)
-            .scan(self.ring, scan, unflushed)
+            .scan(self.ring, scan, unflushed, readahead)
             .map_err(|error| self.report_read_error(partition, &error));
         (self.on_completion)(IoCompletion::Scanned { id, page });
     }
@@ -381,7 +408,8 @@ mod tests {
     fn blocked_scan_does_not_delay_flushes() {
         let dir = tempfile::tempdir().unwrap();
         let (threads, completions) = start(dir.path());
-        let blocked_scan: Task = Box::new(|_, is_closed| assert!(!wait_while(|| true, is_closed)));
+        let queues = Arc::clone(&threads.queues);
+        let blocked_scan: ScanTask = Box::new(move |_, _| assert!(!wait_while(|| true, &queues.is_closed)));
         threads.queues.scans.send(Some(blocked_scan)).unwrap();
         threads.submitter()(IoJob::Flush { flush: flush(), is_urgent: true });
         assert!(matches!(completions.recv_timeout(TIMEOUT).unwrap(), IoCompletion::Flushed { outcome: Ok(()), .. }));

@@ -14,12 +14,24 @@ use sloop_wire::types::Key;
 
 use crate::keyspace::{self, KeyspaceError, PartitionKey};
 
+/// Identifies the contents of an LSM tree while a node runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TreeRevision {
+    /// How often the tree has been rebuilt.
+    pub generation: u64,
+    /// Number of writes to this generation. A write counts once it is visible, and before it is reported as complete.
+    pub writes: u64,
+}
+
 /// Read access to the encoded entries of an LSM tree. Successive calls may see successive flushes.
 pub trait ReadTree {
     /// A key or a value.
     type Bytes: AsRef<[u8]>;
     /// A failed read.
     type Error;
+
+    /// Returns the current revision. Later reads see at least its writes.
+    fn revision(&self) -> TreeRevision;
 
     /// Reads the value of one entry.
     ///

@@ -10,7 +10,7 @@ use sloop_replication::merkle::{LeafDelta, LeafSet, key_digest};
 use super::*;
 use crate::fixtures::{Encoded, TestShard, entries, key, ring, versions_of};
 use crate::memtable::Memtable;
-use crate::scan::read_page;
+use crate::scan::{Readahead, read_page};
 
 const LARGE: usize = MIN_LARGE_SET_BYTES;
 
@@ -54,6 +54,10 @@ impl Tree {
 impl ReadTree for Tree {
     type Bytes = Vec<u8>;
     type Error = Infallible;
+
+    fn revision(&self) -> TreeRevision {
+        TreeRevision::default()
+    }
 
     fn value(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Infallible> {
         let value = self.entries.borrow().get(key).map(|value| self.count(value));
@@ -108,7 +112,7 @@ fn only_pages_with_values_read_them() {
     let scan = |mode| {
         let partition = ring().partition(&key("k"));
         let scan = Scan { partition, prefix: "".into(), leaves: LeafSet::ALL, after: None, mode };
-        let Ok(page) = read_page(&tree, ring(), &scan, Vec::new());
+        let Ok(page) = read_page(&tree, ring(), &scan, Vec::new(), &mut Readahead::default());
         (page, tree.bytes_read.take())
     };
     let digest = key_digest(&key("k"), &large);

@@ -1,18 +1,24 @@
-use std::collections::BTreeMap;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use proptest::prelude::*;
 use sloop_replication::causality::VersionSet;
 use sloop_replication::causality::encoding::encode_versions;
+use sloop_replication::io::ScanMode;
+use sloop_replication::io::scan::Scanner;
 use sloop_replication::merkle::LeafSet;
 use sloop_replication::peer::List;
 use sloop_wire::DecodeError;
 use sloop_wire::ring::Partition;
+use sloop_wire::types::Key;
 
 use super::*;
 use crate::fixtures::{key, with_value};
-use crate::keyspace::KeyspaceError;
+use crate::keyspace::{KeyspaceError, PartitionKey};
+use crate::read::TreeRevision;
 
 const RING: Ring = Ring::new(1);
 
@@ -22,6 +28,8 @@ type Data = BTreeMap<Key, Arc<VersionSet>>;
 struct CountingTree {
     entries: BTreeMap<Vec<u8>, Bytes>,
     seeks: Cell<usize>,
+    revision: TreeRevision,
+    readahead: RefCell<Readahead>,
 }
 
 impl CountingTree {
@@ -29,12 +37,13 @@ impl CountingTree {
         let encode = |(key, versions): (&Key, &Arc<VersionSet>)| {
             (PartitionKey::of(ring, key).data_key(), encode_versions(versions))
         };
-        CountingTree { entries: data.iter().map(encode).collect(), seeks: Cell::new(0) }
+        let (seeks, revision, readahead) = Default::default();
+        CountingTree { entries: data.iter().map(encode).collect(), seeks, revision, readahead }
     }
 
     /// Reads a page, and returns it with the number of seeks.
     fn page(&self, ring: Ring, scan: &Scan) -> (ScanPage, usize) {
-        let Ok(page) = read_page(self, ring, scan, Vec::new());
+        let Ok(page) = read_page(self, ring, scan, Vec::new(), &mut self.readahead.borrow_mut());
         (page, self.seeks.take())
     }
 }
@@ -42,6 +51,10 @@ impl CountingTree {
 impl ReadTree for CountingTree {
     type Bytes = Bytes;
     type Error = Infallible;
+
+    fn revision(&self) -> TreeRevision {
+        self.revision
+    }
 
     fn value(&self, key: &[u8]) -> Result<Option<Bytes>, Infallible> {
         Ok(self.entries.get(key).cloned())
@@ -98,15 +111,49 @@ fn listing_of_small_partition_seeks_once() {
 }
 
 #[test]
-fn listing_reads_little_beyond_its_page() {
-    let tree = CountingTree::new(RING, &numbered("key", 20_000, 100));
-    let entry_bytes = tree.page(RING, &digests(LeafSet::ALL)).0.read_bytes / 20_000;
-    let (page, seeks) = tree.page(RING, &listing(RING, Partition(0), "", 1_000));
-    assert_eq!(page.entries.len(), 1_000);
-    assert!(page.read_bytes < 2_000 * entry_bytes && seeks < 72, "{} bytes, {seeks} seeks", page.read_bytes);
+fn listing_reads_each_entry_once() {
+    for (count, value_bytes) in [(2_000, 100), (40_000, 100), (2_000, 5_000)] {
+        let data = numbered("key", count, value_bytes);
+        let tree = CountingTree::new(RING, &data);
+        let stored: usize = tree.entries.iter().map(|(key, value)| key.len() + value.len()).sum();
+        // Two listings take turns, and one of them is always a few pages ahead.
+        let mut scans = VecDeque::from([(); 2].map(|()| listing(RING, Partition(0), "", 64)));
+        scans[0].after = data.keys().nth(199).cloned();
+        let (mut listed, mut read_bytes, mut seeks) = (0, 0, 0);
+        while let Some(scan) = scans.pop_front() {
+            let (page, page_seeks) = tree.page(RING, &scan);
+            listed += page.entries.len();
+            read_bytes += page.read_bytes as usize;
+            seeks += page_seeks;
+            scans.extend(page.next.map(|next| Scan { after: Some(next), ..scan }));
+        }
+        assert_eq!(listed, 2 * count - 200);
+        assert!(read_bytes <= 2 * stored + stored / 50, "{read_bytes} bytes of {stored}");
+        assert!(seeks <= 2 * stored / 8_000, "{seeks} seeks for {stored} bytes");
+        assert!(tree.readahead.borrow().is_empty());
+    }
+}
 
-    let (page, seeks) = tree.page(RING, &listing(RING, Partition(0), "rare", 1_000));
-    assert!(page.read_bytes < 200 * entry_bytes && seeks <= 64, "{} bytes, {seeks} seeks", page.read_bytes);
+#[test]
+fn first_page_of_large_partition_reads_little() {
+    let tree = CountingTree::new(RING, &numbered("key", 40_000, 100));
+    for (prefix, max_bytes) in [("", 1_100_000), ("rare", 20_000)] {
+        let (page, seeks) = tree.page(RING, &listing(RING, Partition(0), prefix, 1_000));
+        assert!(page.read_bytes < max_bytes && seeks <= 65, "{} bytes, {seeks} seeks", page.read_bytes);
+    }
+}
+
+#[test]
+fn next_page_sees_a_flush() {
+    let mut data = numbered("key", 100, 1);
+    let before = CountingTree::new(RING, &data);
+    let mut scan = listing(RING, Partition(0), "", 10);
+    scan.after = before.page(RING, &scan).0.next;
+    data.remove(&key("key00010"));
+    data.insert(key("key00011a"), with_value(b"new"));
+    let revision = TreeRevision { writes: 1, ..before.revision };
+    let after = CountingTree { revision, readahead: before.readahead, ..CountingTree::new(RING, &data) };
+    assert_eq!(after.page(RING, &scan).0.entries, Scanner::read(RING, &scan, &data).entries);
 }
 
 #[test]
@@ -138,6 +185,22 @@ fn mode() -> impl Strategy<Value = ScanMode> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
+    /// Pages start before, within and far beyond what earlier pages have read.
+    #[test]
+    fn readahead_does_not_change_pages(
+        stored in prop::collection::btree_map("(\\{t\\})?[a-c]{1,5}", value_bytes(), 0..300),
+        pages in prop::collection::vec((0..3_usize, prop::option::of("(\\{t\\})?[a-d]{1,4}"), 1..20_u16), 1..30),
+    ) {
+        let data: Data = stored.iter().map(|(name, bytes)| (key(name), with_value(&vec![1; *bytes]))).collect();
+        let tree = CountingTree::new(RING, &data);
+        for (prefix, after, limit) in pages {
+            let after = after.as_deref().map(key);
+            let scan = Scan { after, ..listing(RING, Partition(0), ["", "b", "{"][prefix], limit) };
+            let ((page, _), expected) = (tree.page(RING, &scan), Scanner::read(RING, &scan, &data));
+            prop_assert_eq!((page.entries, page.next), (expected.entries, expected.next));
+        }
+    }
+
     #[test]
     fn pages_match_an_in_memory_scan(
         stored in prop::collection::btree_map("(\\{t\\})?[a-c]{1,5}", value_bytes(), 0..150),
@@ -159,7 +222,7 @@ proptest! {
         newer.sort_by(|a, b| scan.position(RING, &a.key).cmp(&scan.position(RING, &b.key)));
         loop {
             newer.retain(|unflushed| scan.covers(RING, &unflushed.key));
-            let Ok(page) = read_page(&tree, RING, &scan, newer.clone());
+            let Ok(page) = read_page(&tree, RING, &scan, newer.clone(), &mut tree.readahead.borrow_mut());
             let expected = Scanner::read(RING, &scan, &data);
             prop_assert_eq!((&page.digests, &page.entries), (&expected.digests, &expected.entries));
             prop_assert_eq!(&page.encoded, &expected.encoded);

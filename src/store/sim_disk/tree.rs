@@ -1,6 +1,7 @@
 //! A simulated store with the guarantee that the engine relies on: a flush reaches its trees in order, and is atomic
 //! within each.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::ops::Range;
@@ -22,8 +23,8 @@ use crate::gc_queue::QueueRead;
 use crate::keyspace;
 use crate::keyspace::{KeyspaceError, PartitionKey};
 use crate::memtable::flush::{Flush, FlushPart, UnflushedKey};
-use crate::read::{ReadTree, read_versions};
-use crate::scan::read_page;
+use crate::read::{ReadTree, TreeRevision, read_versions};
+use crate::scan::{Readahead, read_page};
 use crate::{FlushedPositions, TreeId, TreeMap};
 
 /// The LSM trees of one node, shared by its shards.
@@ -35,6 +36,8 @@ pub struct SimLsm {
     /// The positions and dedup blocks of each tree.
     by_tree: BTreeMap<(TreeId, Vec<u8>), Bytes>,
     in_flight: Vec<Arc<Flush>>,
+    revision: TreeRevision,
+    readahead: RefCell<Readahead>,
 }
 
 impl Default for SimLsm {
@@ -46,7 +49,8 @@ impl Default for SimLsm {
 impl SimLsm {
     /// Creates an empty store with these trees.
     pub fn new(map: TreeMap) -> SimLsm {
-        SimLsm { map, entries: BTreeMap::new(), by_tree: BTreeMap::new(), in_flight: Vec::new() }
+        let (entries, by_tree, in_flight, revision, readahead) = Default::default();
+        SimLsm { map, entries, by_tree, in_flight, revision, readahead }
     }
 
     /// Returns the assignment of partitions to trees.
@@ -106,6 +110,7 @@ impl SimLsm {
             Ok::<_, Infallible>(())
         };
         let Ok(()) = flush.encode(part, put);
+        self.revision.writes += 1;
     }
 
     /// Returns how far each WAL has been flushed.
@@ -166,7 +171,7 @@ impl SimLsm {
     /// # Errors
     /// Fails if an entry cannot be decoded.
     pub fn scan(&self, ring: Ring, scan: Scan, newer: Vec<UnflushedKey>) -> Result<ScanPage, Unreadable> {
-        read_page(self, ring, &scan, newer)
+        read_page(self, ring, &scan, newer, &mut self.readahead.borrow_mut())
     }
 
     /// Completes a read of a garbage collection queue.
@@ -201,6 +206,7 @@ impl SimLsm {
     /// # Panics
     /// Panics if an entry cannot be decoded.
     pub fn drop_keys(&mut self, ring: Ring, partition: Partition, keys: &BTreeSet<Key>) -> MerkleTree {
+        self.revision.generation += 1;
         for key in keys {
             let key = PartitionKey::of(ring, key).data_key();
             self.entries.remove(&keyspace::values_key(&key));
@@ -262,6 +268,10 @@ impl SimLsm {
 impl ReadTree for SimLsm {
     type Bytes = Bytes;
     type Error = Unreadable;
+
+    fn revision(&self) -> TreeRevision {
+        self.revision
+    }
 
     fn value(&self, key: &[u8]) -> Result<Option<Bytes>, Unreadable> {
         Ok(self.entries.get(key).cloned())

@@ -458,6 +458,9 @@ impl Connection {
         {
             return drop(responder.send(Err(ServerError::NotFinalized { needed: 4, active: 3 }.into())));
         }
+        if let ClientRequest::Single(Request::ListKeys(list)) = &mut request {
+            list.with_values &= self.welcome.features.contains(Features::LISTED_VALUES);
+        }
         if let [Request::Patch(Patch { is_lookup, copy, .. }), ..] = request.requests()
             && ((*is_lookup && !self.remote.has_lookup)
                 || (copy.is_some() && !self.welcome.features.contains(Features::COPIES)))

@@ -13,10 +13,11 @@ use tokio::task::JoinSet;
 
 use super::client::Client;
 use super::error::{Error, Result};
+use super::operation::Entry;
 
-/// Number of keys per page. A core spends about 5 µs per key and serves no other request meanwhile: with 1,000 keys per
-/// page, a full scan tripled the p99 latency of other clients.
-const PAGE_KEYS: u16 = 64;
+/// Number of keys per page. A core serves no other request while it merges a page: with 1,000 keys per page, a full
+/// scan tripled the p99 latency of other clients.
+const PAGE_KEYS: u16 = 128;
 
 /// A paginated scan of the keys with a given prefix, created by [`Client::list`].
 ///
@@ -111,6 +112,26 @@ impl Listing {
     /// [`ServerError::QuorumNotMet`] if too few replicas of a partition respond, [`ServerError::Malformed`] if the
     /// cursor belongs to another cluster, and [`Error::Connection`] or [`Error::Deadline`] if no node responds.
     pub async fn next_page(&mut self) -> Result<Option<Vec<Key>>> {
+        Ok(self.fetch(false).await?.map(|page| page.keys))
+    }
+
+    /// Like [`Listing::next_page`], but most keys come with what a get with the listing's quorum would have returned.
+    /// The caller has to get the others.
+    ///
+    /// # Errors
+    /// As for [`Listing::next_page`].
+    #[doc(hidden)]
+    pub async fn next_entries(&mut self) -> Result<Option<Vec<(Key, Option<Entry>)>>> {
+        let Some(page) = self.fetch(true).await? else { return Ok(None) };
+        let mut reads = page.reads.into_iter().peekable();
+        let entries = page.keys.into_iter().map(|key| {
+            let entry = reads.next_if(|(read, _)| *read == key).map(|(key, result)| Entry::new(key, result));
+            (key, entry)
+        });
+        Ok(Some(entries.collect()))
+    }
+
+    async fn fetch(&mut self, with_values: bool) -> Result<Option<Page>> {
         if self.pages.is_none() {
             self.pages = Some(PageFetcher { pager: Pager::new(self.position().await?), in_flight: JoinSet::new() });
         }
@@ -118,7 +139,8 @@ impl Listing {
         let prefix = self.prefix.clone();
         // Fetch all keys of a hash tag in one request, up to the protocol's page limit.
         let limit = if hash_tag(&prefix).is_some() { MAX_PAGE_LIMIT } else { PAGE_KEYS };
-        let request = ListKeys { partition: Partition(0), prefix, after: None, limit, options: self.options };
+        let request =
+            ListKeys { partition: Partition(0), prefix, after: None, limit, with_values, options: self.options };
         pages.next(&self.client, &request).await
     }
 
@@ -190,8 +212,8 @@ struct PageFetcher {
 }
 
 impl PageFetcher {
-    /// Returns the keys of the next non-empty page.
-    async fn next(&mut self, client: &Client, request: &ListKeys) -> Result<Option<Vec<Key>>> {
+    /// Returns the next non-empty page.
+    async fn next(&mut self, client: &Client, request: &ListKeys) -> Result<Option<Page>> {
         while self.pager.cursor().partition().is_some() {
             let page = self.pager.take().transpose()?;
             // Prefetch the following pages while the caller processes this one.
@@ -201,7 +223,7 @@ impl PageFetcher {
                 self.in_flight.spawn(async move { (partition, fetch_page(&client, keys).await) });
             }
             match page {
-                Some(page) if !page.keys.is_empty() => return Ok(Some(page.keys)),
+                Some(page) if !page.keys.is_empty() => return Ok(Some(page)),
                 Some(_) => {}
                 None => match self.in_flight.join_next().await.expect("the next page has been requested") {
                     Ok((partition, result)) => self.pager.on_result(partition, result),

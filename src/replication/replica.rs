@@ -6,11 +6,13 @@ use sloop_wire::types::Key;
 
 use super::causality::{Version, VersionSet};
 use super::changes::LogQuery;
+use super::ids::ClusterVersion;
 use super::io::store::LocalStore;
 use super::io::{Cached, LoadMode, LoadResult, ScanPage, ScanResult};
 use super::limits::MAX_LONG_WAITING_MERGES;
 use super::peer::{BeforeWrite, Confirm, Fetch, List, Merge, Page, PeerResponse, Rejection};
 use super::state::ShardState;
+use super::state::continuations::VoterStanding;
 use super::state::continuations::{KeyTask, LoadPurpose, LogReader, ReplyTo, Requester, ScanPurpose};
 use super::state::key_queues::KeyVersions;
 use super::state::pending_responses::{PendingResponse, ReplicaRequest};
@@ -61,13 +63,21 @@ pub(super) fn on_changes(state: &mut ShardState, reply_to: ReplyTo, query: LogQu
 /// Starts scanning a page for a peer's listing.
 pub(super) fn on_list(state: &mut ShardState, reply_to: ReplyTo, list: List) {
     state.pending_responses.insert(reply_to, PendingResponse::Listing(list.partition));
-    state.scan(ScanPurpose::ServeList(reply_to.requester), list.scan(state.ring));
+    let standing =
+        if state.view.version >= ClusterVersion::FIFTH { state.voter_standing(list.partition) } else { None };
+    state.scan(ScanPurpose::ServeList(reply_to.requester, standing), list.scan(state.ring));
 }
 
 /// Responds with the page that the store has scanned.
-pub(super) fn on_list_scanned(state: &mut ShardState, requester: Requester, page: ScanResult) {
+pub(super) fn on_list_scanned(
+    state: &mut ShardState,
+    requester: Requester,
+    standing: Option<VoterStanding>,
+    page: ScanResult,
+) {
+    let voting_epoch = state.voting_epoch_since(standing);
     let response = match page.map(|page| state.fences.without_hidden_keys(page)) {
-        Ok(ScanPage { entries, next, .. }) => PeerResponse::Page(Box::new(Page { entries, next })),
+        Ok(ScanPage { entries, next, .. }) => PeerResponse::Page(Box::new(Page { entries, next, voting_epoch })),
         Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
     };
     state.respond_if_pending(requester, response);

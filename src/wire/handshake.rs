@@ -81,6 +81,8 @@ impl Features {
     /// The node can look up a patch, says that nothing was written when it refuses a write, and announces a graceful
     /// shutdown before it closes the connection.
     pub const LOOKUP: Features = Features(32);
+    /// Values in the pages of a listing, including fields and their expiry.
+    pub const LISTED_VALUES: Features = Features(64);
     /// Patches that restore the copy of a key. An administrator may then send frames as large as responses.
     pub const COPIES: Features = Features(128);
     /// All features of a client's connection.
@@ -90,6 +92,7 @@ impl Features {
             | Features::KEY_TTL.0
             | Features::CHANGES.0
             | Features::LOOKUP.0
+            | Features::LISTED_VALUES.0
             | Features::COPIES.0,
     );
 

@@ -7,6 +7,7 @@
 //! 0x03  delete    key, options, if 32: age_ms u32, mode, operation
 //! 0x04  siblings  key
 //! 0x05  keys      partition u16, prefix length u16, prefix, after length u16 (0 none), after, limit u16, options
+//!                 (32: with values)
 //! 0x06  batch     count u32, repeated: kind u8 (0x01, 0x02 or 0x0e), body
 //! 0x07  ping
 //! 0x08  info
@@ -92,9 +93,10 @@ const STALENESS: u8 = 4;
 const TTL: u8 = 8;
 const EXPIRY: u8 = 16;
 const AFTER: u8 = 32;
-/// Only puts, deletes and patches have this flag, only gets have [`AFTER`], and only groups have [`WATCH`].
+/// Only puts, deletes and patches have this flag. Gets have [`AFTER`], groups [`WATCH`] and listings [`VALUES`].
 const AGE: u8 = 32;
 const WATCH: u8 = 32;
+const VALUES: u8 = 32;
 const SEND_TIME: u8 = 64;
 const NAMES: u8 = 128;
 
@@ -304,7 +306,7 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
         Request::ListKeys(keys) => {
             out.put_u8(KEYS);
             put_range(out, keys.partition, &keys.prefix, keys.after.as_ref(), keys.limit);
-            put_options(out, keys.options, 0);
+            put_options(out, keys.options, flag(keys.with_values, VALUES));
         }
         Request::Changes(changes) => {
             out.put_u8(CHANGES);
@@ -432,7 +434,8 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
         }
         KEYS => {
             let (partition, prefix, after, limit) = get_range(from)?;
-            Request::ListKeys(ListKeys { partition, prefix, after, limit, options: get_options(from, 0)?.0 })
+            let (options, flags) = get_options(from, VALUES)?;
+            Request::ListKeys(ListKeys { partition, prefix, after, limit, with_values: flags & VALUES != 0, options })
         }
         CHANGES => Request::Changes(ListChanges {
             prefix: Bytes::copy_from_slice(from.bytes16("prefix", MAX_KEY_BYTES)?),

@@ -9,7 +9,8 @@
 //!                 superseded dots
 //! 0x84  versions  context, count u32, repeated: dot, node length u16, node, written_at u64, expires_at u64, operation,
 //!                                               flags u8 (1 a value, 2 a field), [field], [value]
-//! 0x85  page      quorum, next length u16 (0 none), next, count u32, keys
+//! 0x85  page      quorum, next length u16 (0 none), next, count u32, keys;
+//!                 if 16: count u32, repeated: key, 0x81, read
 //! 0x86  batch     count u32, repeated: kind u8 (0x81, 0x82 or 0xff), body
 //! 0x87  pong
 //! 0x88  info      name length u16, name, version length u16, version, cluster u128, cores u16, core u16, salt u64,
@@ -23,7 +24,8 @@
 //! 0xff  error     see `error`
 //!
 //! quorum  = n u8, required u8, replicas u8, fallbacks u8, flags u8 (1 hedged, 2 degraded, 4 behind context,
-//!           8 saturated, for a read also 16 names, 32 fields and 64 the expiry of the fields),
+//!           8 saturated, for a read also 16 names, 32 fields and 64 the expiry of the fields,
+//!           for a page 16 reads),
 //!           staleness_ms u32 (0xffffffff: no bound is known)
 //!           A write or an edit has the number of its zones in place of staleness_ms (0xffffffff: one zone).
 //! field   = 0 u8 (none) | 1 u8 (a value) or 2 u8 (a counter), name length u16, name
@@ -51,7 +53,7 @@ use crate::message::{
     ServerError, Sibling, VersionInfo, VersionList, WriteResult,
 };
 use crate::ring_map::{get_ring_map, put_ring_map};
-use crate::types::{ClusterId, CoreId, Dot, DotList, WallTime};
+use crate::types::{ClusterId, CoreId, Dot, DotList, Key, WallTime};
 
 const READ: u8 = 0x81;
 const WRITE: u8 = 0x82;
@@ -73,6 +75,7 @@ const DEGRADED: u8 = 2;
 const BEHIND_CONTEXT: u8 = 4;
 const SATURATED: u8 = 8;
 const NAMES: u8 = 16;
+const HAS_READS: u8 = 16;
 const FIELDS: u8 = 32;
 const KEY_TTL: u8 = 64;
 const HAS_MORE_CHANGES: u8 = 1;
@@ -138,17 +141,7 @@ pub fn limit_size(outcome: &Outcome, available: usize) -> (Cow<'_, Outcome>, usi
 /// Returns the encoded size of a reply, or an upper bound for an error.
 pub fn outcome_bytes(outcome: &Outcome) -> usize {
     match outcome {
-        Ok(Reply::Read(read)) => {
-            let has_fields = read.has_fields();
-            let siblings = read.siblings.iter().map(|sibling| {
-                let field = if has_fields { field_bytes(sibling.field.as_ref()) } else { 0 };
-                MIN_SIBLING_BYTES + field + sibling.value.len()
-            });
-            let names: usize = read.replica_names.iter().map(|name| 2 + name.len()).sum();
-            let names_bytes = if read.replica_names.is_empty() { 0 } else { 4 + names };
-            let expiry_bytes = if read.fields_expire_at.is_some() { 8 } else { 0 };
-            QUORUM_BYTES + 4 + read.context.len() + 4 + siblings.sum::<usize>() + names_bytes + expiry_bytes
-        }
+        Ok(Reply::Read(read)) => read_bytes(read),
         Ok(Reply::Write(write)) => {
             let superseded = DOT_BYTES * write.superseded.len();
             QUORUM_BYTES + 1 + DOT_BYTES + 16 + 4 + write.context.len() + 4 + superseded
@@ -163,7 +156,9 @@ pub fn outcome_bytes(outcome: &Outcome) -> usize {
         }
         Ok(Reply::Keys(page)) => {
             let keys = page.next.iter().chain(&page.keys).map(|key| 2 + key.as_bytes().len());
-            QUORUM_BYTES + 2 + 4 + keys.sum::<usize>()
+            let reads = page.reads.iter().map(|(key, read)| 2 + key.as_bytes().len() + 1 + read_bytes(read));
+            let reads_bytes = if page.reads.is_empty() { 0 } else { 4 + reads.sum::<usize>() };
+            QUORUM_BYTES + 2 + 4 + keys.sum::<usize>() + reads_bytes
         }
         Ok(Reply::Changes(changed)) => {
             let names = |status: &CatchUpStatus| status.waiting_for.iter().map(|name| 2 + name.len()).sum::<usize>();
@@ -174,6 +169,19 @@ pub fn outcome_bytes(outcome: &Outcome) -> usize {
         Err(ServerError::PreconditionFailed { context, .. }) => MAX_ERROR_BYTES + context.len(),
         Err(_) => MAX_ERROR_BYTES,
     }
+}
+
+#[inline(always)]
+fn read_bytes(read: &ReadResult) -> usize {
+    let has_fields = read.has_fields();
+    let siblings = read.siblings.iter().map(|sibling| {
+        let field = if has_fields { field_bytes(sibling.field.as_ref()) } else { 0 };
+        MIN_SIBLING_BYTES + field + sibling.value.len()
+    });
+    let names: usize = read.replica_names.iter().map(|name| 2 + name.len()).sum();
+    let names_bytes = if read.replica_names.is_empty() { 0 } else { 4 + names };
+    let expiry_bytes = if read.fields_expire_at.is_some() { 8 } else { 0 };
+    QUORUM_BYTES + 4 + read.context.len() + 4 + siblings.sum::<usize>() + names_bytes + expiry_bytes
 }
 
 fn version_bytes(version: &VersionInfo) -> usize {
@@ -429,15 +437,36 @@ fn get_catch_up(from: &mut Reader) -> Result<CatchUpStatus> {
 
 fn put_page(out: &mut BytesMut, page: &Page) {
     out.put_u8(PAGE);
-    put_quorum(out, page.quorum, 0);
+    put_quorum(out, page.quorum, flag(!page.reads.is_empty(), HAS_READS));
     put_key_or_none(out, page.next.as_ref());
     put_list(out, page.keys.iter(), put_key);
+    if !page.reads.is_empty() {
+        put_list(out, page.reads.iter(), |out, (key, read)| {
+            put_key(out, key);
+            put_read(out, read);
+        });
+    }
 }
 
 fn get_page(from: &mut Reader) -> Result<Page> {
-    let (quorum, _) = get_quorum(from, 0)?;
+    let (quorum, flags) = get_quorum(from, HAS_READS)?;
     let next = from.key_or_none()?;
-    Ok(Page { keys: from.list("keys", MAX_PAGE_KEYS, 2 + 1, Reader::key)?, next, quorum })
+    let keys: Vec<Key> = from.list("keys", MAX_PAGE_KEYS, 2 + 1, Reader::key)?;
+    let reads = match flags & HAS_READS {
+        0 => vec![],
+        _ => from.list("reads", keys.len(), 2 + 1 + 1 + QUORUM_BYTES, get_listed_read)?,
+    };
+    if flags & HAS_READS != 0 && reads.is_empty() {
+        return Err(unknown_tag("quorum flags", flags));
+    }
+    Ok(Page { keys, reads, next, quorum })
+}
+
+fn get_listed_read(from: &mut Reader) -> Result<(Key, ReadResult)> {
+    match (from.key()?, from.u8("kind in a page")?) {
+        (key, READ) => Ok((key, get_read(from)?)),
+        (_, tag) => Err(unknown_tag("kind in a page", tag)),
+    }
 }
 
 fn put_info(out: &mut BytesMut, info: &NodeInfo) {

@@ -70,3 +70,39 @@ async fn stream_returns_every_key_or_an_error() {
     let results: Vec<Result<Key>> = client.list("key").into_stream().collect().await;
     assert_eq!(results, [Err(ServerError::Unauthorized.into())]);
 }
+
+#[tokio::test]
+async fn listed_values_equal_those_of_gets() {
+    let (_node, client) = start_node().await;
+    // Values end a page long before its limit of keys.
+    let medium = Vec::from_iter((0..40).map(|n| (format!("{{tag}}{n}"), vec![n; 20_000])));
+    assert!(client.put_many(medium).await.iter().all(Result::is_ok));
+    for key in ["small", "=small", "deleted", "=deleted"] {
+        client.put(key, key).ttl(Duration::from_secs(3_600)).await.unwrap();
+    }
+    client.put("small", "sibling").context(WriteMode::Sibling).await.unwrap();
+    client.patch("fields", Patch::new().set("name", "Ada").add("logins", 3)).await.unwrap();
+    for key in ["large", "=large"] {
+        client.put(key, vec![1; 40_000]).await.unwrap();
+    }
+    for key in ["deleted", "=deleted"] {
+        client.delete(key).await.unwrap();
+    }
+
+    let mut listing = client.list("");
+    let mut with_values = 0;
+    let mut without_values = BTreeSet::new();
+    while let Some(page) = listing.next_entries().await.unwrap() {
+        assert!(page.len() < 20);
+        for (key, entry) in page {
+            let Some(entry) = entry else {
+                without_values.insert(key);
+                continue;
+            };
+            assert_eq!(entry.reply(), client.get(&key).await.unwrap().reply(), "{key}");
+            with_values += 1;
+        }
+    }
+    assert_eq!(with_values, 43);
+    assert_eq!(without_values, ["large", "=large"].map(|key| Key::new(key).unwrap()).into());
+}

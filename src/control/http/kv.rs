@@ -205,8 +205,14 @@ pub(super) fn listing_bytes(keys: &[Key]) -> usize {
 /// Parses the filter, the options and the cursor of a listing. The pager fills in the partition later.
 fn parse_list_request(uri: &Uri, headers: &HeaderMap) -> Result<(ListKeys, Option<Cursor>)> {
     let options = RequestOptions { timeout_ms: request::deadline(headers)?, ..RequestOptions::default() };
-    let mut listing =
-        ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: MAX_PAGE_LIMIT, options };
+    let mut listing = ListKeys {
+        partition: Partition(0),
+        prefix: Bytes::new(),
+        after: None,
+        limit: MAX_PAGE_LIMIT,
+        with_values: false,
+        options,
+    };
     let mut cursor = None;
     let invalid_cursor = |error: CursorError| ApiError::malformed(format!("cursor: {error}"));
     for (name, value) in request::parameters(uri) {

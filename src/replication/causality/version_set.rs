@@ -366,11 +366,17 @@ impl VersionSet {
     /// same time.
     #[must_use]
     pub fn with_empty_values(&self) -> VersionSet {
-        let mut result = VersionSet { omitted_bytes: 0, ..self.clone() };
-        for value in result.versions.iter_mut().filter_map(|version| version.value.as_mut()) {
+        let mut result = self.clone();
+        result.clear_values();
+        result
+    }
+
+    /// Like [`VersionSet::with_empty_values`], in place.
+    pub(crate) fn clear_values(&mut self) {
+        self.omitted_bytes = 0;
+        for value in self.versions.iter_mut().filter_map(|version| version.value.as_mut()) {
             *value = Value::default();
         }
-        result
     }
 
     /// Returns a copy in which each listed version is marked as replaced at the given logical time. The list may

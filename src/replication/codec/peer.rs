@@ -36,7 +36,7 @@
 //! 0xa3  outcome   kind u8, body of that client response
 //! 0xa4  rejected  reason u8, number u64, hash u64 (reason 0: the responder's layout, 8: its GC round; else zeros)
 //! 0xa5  digests   count u32, digests (u64 each)
-//! 0xa6  page      flags u8 (1 next), [key], count u32, pairs (key, versions)
+//! 0xa6  page      flags u8 (1 next, 2 votes), [key], [epoch u64], count u32, pairs (key, versions)
 //! 0xa7  gc        bitmap
 //! 0xa8  ack
 //! 0xa9  replaced  replacements, versions
@@ -149,6 +149,9 @@ const HAS_PASS_TO: u8 = 8;
 
 /// Maximum number of replicas of a write, which goes to two layouts during a change.
 const MAX_WRITE_REPLICAS: usize = 2 * MAX_REPLICATION_FACTOR as usize;
+
+const HAS_NEXT: u8 = 1;
+const HAS_VOTING_EPOCH: u8 = 2;
 
 const AFTER: u8 = 1;
 const THROUGH: u8 = 2;
@@ -782,7 +785,13 @@ fn get_pulled_page(from: &mut Reader) -> Result<PulledPage> {
 }
 
 fn put_page(out: &mut BytesMut, page: &Page) {
-    put_option(out, page.next.as_ref(), put_key);
+    out.put_u8(flag(page.next.is_some(), HAS_NEXT) | flag(page.voting_epoch.is_some(), HAS_VOTING_EPOCH));
+    if let Some(next) = &page.next {
+        put_key(out, next);
+    }
+    if let Some(epoch) = page.voting_epoch {
+        out.put_u64_le(epoch);
+    }
     put_list(out, page.entries.iter(), |out, (key, versions)| {
         put_key(out, key);
         put_versions(out, versions);
@@ -790,8 +799,10 @@ fn put_page(out: &mut BytesMut, page: &Page) {
 }
 
 fn get_page(from: &mut Reader) -> Result<Page> {
+    let flags = from.flags("flags", HAS_NEXT | HAS_VOTING_EPOCH)?;
     Ok(Page {
-        next: from.option("flags", Reader::key)?,
+        next: if flags & HAS_NEXT == 0 { None } else { Some(from.key()?) },
+        voting_epoch: if flags & HAS_VOTING_EPOCH == 0 { None } else { Some(from.u64("epoch")?) },
         entries: from
             .list("entries", MAX_PAGE_ENTRIES, 2 + 1 + 1, |from| Ok((from.key()?, Arc::new(get_versions(from)?))))?,
     })

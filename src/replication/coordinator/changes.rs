@@ -79,7 +79,14 @@ impl PendingChanges {
             let quorum = read_quorum(cx.state.quorums);
             let options = RequestOptions { quorum, strict: true, ..self.request.options };
             let prefix = self.request.prefix.clone();
-            cx.start(Request::ListKeys(ListKeys { partition, prefix, after, limit: MAX_PAGE_LIMIT, options }));
+            cx.start(Request::ListKeys(ListKeys {
+                partition,
+                prefix,
+                after,
+                limit: MAX_PAGE_LIMIT,
+                with_values: false,
+                options,
+            }));
             return Progress::Pending;
         }
         let partition = self.request.partition(cx.state.ring);

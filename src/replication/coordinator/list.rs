@@ -22,17 +22,19 @@ use smallvec::SmallVec;
 
 use super::context::{Progress, RequestContext};
 use super::fanout::{Fanout, on_layout_mismatch};
+use super::page_reads::Replicas;
 use super::pending_page::PendingPage;
 use super::responses::merge_all;
 use super::staleness::counts_local_writes;
 use crate::causality::VersionSet;
-use crate::io::{ScanPage, ScanResult, Unreadable};
+use crate::io::{ScanMode, ScanPage, ScanResult, Unreadable};
+use crate::limits::PAGE_BYTES;
 use crate::paxos::rules::Nodes;
-use crate::peer::{List, PeerRequest, PeerResponse, PeerResult, Rejection};
+use crate::peer::{List, Page as ReplicaPage, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::{Quorum, QuorumStatus, Quorums};
 use crate::ring::Layout;
 use crate::state::ShardState;
-use crate::state::continuations::{RequestRpc, ScanPurpose};
+use crate::state::continuations::{RequestRpc, ScanPurpose, VoterStanding};
 use crate::state::verdict::Verdict;
 
 /// A request for one page of a listing.
@@ -49,28 +51,30 @@ pub(super) struct Listing {
     pending_quorum: Option<Quorum>,
     /// The most recent error that a replica has returned.
     last_error: Option<ServerError>,
-}
-
-/// One replica's keys and versions in a key range, without values.
-#[derive(Clone, Debug, Default)]
-struct ReplicaPage {
-    entries: Vec<(Key, Arc<VersionSet>)>,
-    /// The last key scanned, if the replica may have more after it.
-    next: Option<Key>,
-}
-
-impl ReplicaPage {
-    fn get(&self, key: &Key) -> Option<&VersionSet> {
-        let index = self.entries.binary_search_by(|(other, _)| other.cmp(key)).ok()?;
-        Some(&self.entries[index].1)
-    }
+    /// For a listing with values, the number of replicas to ask once the local page has arrived.
+    deferred_requests: Option<usize>,
+    /// Whether the first page is the local one, with values, and has arrived before any other replica was asked.
+    has_local_values: bool,
+    /// This shard's standing when its scan started.
+    standing: Option<VoterStanding>,
 }
 
 impl Listing {
     pub(super) fn new(request: ListKeys, quorums: Quorums, attempt: u32) -> Listing {
         let fanout = Fanout::new(request.partition, attempt, quorums.read_capped(effective_quorum(&request, quorums)));
         let (pages, awaited, responded) = Default::default();
-        Listing { request, fanout, pages, awaited, responded, pending_quorum: None, last_error: None }
+        Listing {
+            request,
+            fanout,
+            pages,
+            awaited,
+            responded,
+            pending_quorum: None,
+            last_error: None,
+            deferred_requests: None,
+            has_local_values: false,
+            standing: None,
+        }
     }
 
     /// Discards all pages, which do not count under a new layout.
@@ -85,15 +89,22 @@ impl Listing {
             self.fanout.use_local_quorum(cx.state);
         }
         self.fanout.select_replicas(cx.state, reads_locally);
+        self.deferred_requests = Some(self.fanout.remote_needed(reads_locally));
         if reads_locally {
             let me = cx.state.view.me;
             self.ask(cx, me);
         }
-        for _ in 0..self.fanout.remote_needed(reads_locally) {
-            self.send_to_next(cx);
+        if !(reads_locally && self.request.with_values) {
+            self.send_deferred(cx);
         }
         self.set_timer(cx);
         self.check_quorum(cx)
+    }
+
+    fn send_deferred(&mut self, cx: &mut RequestContext) {
+        for _ in 0..self.deferred_requests.take().unwrap_or(0) {
+            self.send_to_next(cx);
+        }
     }
 
     fn is_local(&self, quorums: Quorums) -> bool {
@@ -106,7 +117,11 @@ impl Listing {
     }
 
     fn key_range(&self) -> List {
-        let ListKeys { partition, prefix, after, limit, .. } = self.request.clone();
+        let ListKeys { partition, prefix, after, mut limit, .. } = self.request.clone();
+        // Values may have ended the local page early, and the others need not go beyond it.
+        if self.has_local_values && self.pages[0].next.is_some() {
+            limit = u16::try_from(self.pages[0].entries.len()).unwrap_or(limit).clamp(1, limit);
+        }
         List { partition, prefix, after, limit }
     }
 
@@ -120,7 +135,12 @@ impl Listing {
         self.awaited.push(replica);
         if replica == cx.state.view.me {
             let purpose = ScanPurpose::List(cx.requester(), self.fanout.attempt);
-            cx.state.scan(purpose, self.key_range().scan(cx.state.ring));
+            let mut scan = self.key_range().scan(cx.state.ring);
+            if self.request.with_values && self.deferred_requests.is_some() {
+                scan.mode = ScanMode::WithSmallValues { max_live: self.request.limit.into(), max_bytes: PAGE_BYTES };
+                self.standing = cx.state.voter_standing(self.fanout.partition);
+            }
+            cx.state.scan(purpose, scan);
         } else {
             let request = PeerRequest::List(Box::new(self.key_range()));
             cx.send(replica, self.fanout.partition, request, RequestRpc::List { attempt: self.fanout.attempt });
@@ -175,7 +195,7 @@ impl Listing {
         self.awaited.retain(|node| *node != from);
         match response {
             Ok(PeerResponse::Page(page)) => {
-                let is_valid = self.add(from, ReplicaPage { entries: page.entries, next: page.next });
+                let is_valid = self.add(from, *page);
                 if !is_valid {
                     self.on_replica_failed(cx, None);
                 }
@@ -200,9 +220,15 @@ impl Listing {
         match page {
             Ok(page) => {
                 let ScanPage { entries, next, .. } = cx.state.fences.without_hidden_keys(page);
-                self.add(me, ReplicaPage { entries, next });
+                let voting_epoch = cx.state.voting_epoch_since(self.standing);
+                let is_valid = self.add(me, ReplicaPage { entries, next, voting_epoch });
+                self.has_local_values = is_valid && self.deferred_requests.is_some();
             }
             Err(Unreadable { reason, .. }) => self.on_replica_failed(cx, Some(ServerError::Unreadable { reason })),
+        }
+        if self.deferred_requests.is_some() {
+            self.send_deferred(cx);
+            self.set_timer(cx);
         }
         self.check_quorum(cx)
     }
@@ -212,6 +238,7 @@ impl Listing {
         if !self.fanout.has_timer_expired(cx.now()) {
             return Progress::Pending;
         }
+        self.send_deferred(cx);
         if self.pending_quorum.is_some() {
             self.ask_pending_replicas(cx);
         } else if let Some(&next) = self.fanout.candidates.first() {
@@ -276,9 +303,14 @@ impl Listing {
         // A get needs a majority, which a smaller quorum must be able to do without.
         let reads_majority = !self.is_local(state.quorums) && self.fanout.quorum.needed() > state.quorums.n / 2;
         let unconfirmed = if is_strict || reads_majority { self.unconfirmed_absences(state) } else { BTreeSet::new() };
+        let mut reads = Vec::new();
+        if self.has_local_values {
+            let epoch = if state.view.reads_use_newest() { state.voting_epoch_since(self.standing) } else { None };
+            reads = Replicas { nodes: &self.responded, pages: &self.pages, quorum, epoch }.reads(state);
+        }
         let (keys, next) = merge_pages(&mut self.pages, &unconfirmed, self.request.limit.into(), state.cluster_time());
         let undecided = if is_strict { BTreeSet::new() } else { unconfirmed };
-        PendingPage::new(Page { keys, next, quorum }, &undecided)
+        PendingPage::new(Page { keys, reads, next, quorum }, &undecided)
     }
 
     /// Returns the linearizable keys whose newest register has no live value, but for which a get may still find one.
@@ -378,7 +410,6 @@ mod tests {
 
     use super::*;
     use crate::causality::{Supersedes, Write};
-    use crate::io::ScanMode;
     use crate::io::scan::Scanner;
 
     type Replica = BTreeMap<Key, Arc<VersionSet>>;
@@ -436,7 +467,14 @@ mod tests {
         let local = Quorums { r: 2, has_local_reads: true, ..low };
         for (prefix, expected) in [("", (2, 3, false)), ("=db0/", (2, 3, false)), ("cart", (1, 1, true))] {
             let options = RequestOptions::default();
-            let request = ListKeys { partition: Partition(0), prefix: prefix.into(), after: None, limit: 1, options };
+            let request = ListKeys {
+                partition: Partition(0),
+                prefix: prefix.into(),
+                after: None,
+                limit: 1,
+                with_values: false,
+                options,
+            };
             let listing = Listing::new(request, low, 0);
             let of_three = listing.fanout.quorum.needed();
             let listing = listing.into_next_attempt(Quorums { n: 5, ..low });
@@ -462,7 +500,7 @@ mod tests {
                     let mut scan = list.scan(Ring::new(1));
                     scan.mode = ScanMode::WithoutValues { max_live: limit.into(), max_bytes };
                     let ScanPage { entries, next, .. } = Scanner::read(Ring::new(1), &scan, replica);
-                    pages.push(ReplicaPage { entries, next });
+                    pages.push(ReplicaPage { entries, next, voting_epoch: None });
                 }
                 let (keys, next) = merge_pages(&mut pages, &BTreeSet::new(), limit.into(), NOW);
                 prop_assert!(keys.len() <= usize::from(limit));

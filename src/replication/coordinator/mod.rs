@@ -25,6 +25,7 @@ mod responses;
 mod read_repair;
 pub(super) mod staleness;
 mod pending_page;
+mod page_reads;
 mod list;
 mod coverage;
 mod catch_up;

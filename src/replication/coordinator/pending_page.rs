@@ -27,6 +27,9 @@ impl PendingPage {
             page.keys.retain(|key| key <= last);
             page.next = Some(last.clone());
         }
+        if let Some(next) = &page.next {
+            page.reads.truncate(page.reads.partition_point(|(key, _)| key <= next));
+        }
         PendingPage { page, undecided }
     }
 

@@ -495,10 +495,8 @@ impl Read {
         }
     }
 
-    /// Builds the reply to a GET. A key that was never written has no siblings, but still has a context.
+    /// Builds the reply to a GET.
     fn result(&self, state: &ShardState, versions: &VersionSet) -> ReadResult {
-        let now = state.cluster_time();
-        let siblings = versions.siblings(now);
         let mut replica_names = Vec::new();
         if self.options.replica_names {
             replica_names.extend(self.responses.iter().map(|(replica, _)| state.view.node_name(*replica)));
@@ -511,8 +509,7 @@ impl Read {
             behind_context: self.is_behind_context(),
             ..counts
         };
-        let context = versions.context_token(state.context_key, &self.key, state.view.version);
-        ReadResult { siblings, fields_expire_at: versions.fields_expire_at(now), context, quorum, replica_names }
+        ReadResult { replica_names, ..read_result(state, &self.key, versions, quorum) }
     }
 
     fn record_stats(&self, state: &mut ShardState, result: &ReadResult) {
@@ -681,6 +678,19 @@ impl Read {
             error => error.is_none(),
         };
         self.accepts_any_response() || (self.options.max_staleness_ms.is_some() && is_fresh_enough())
+    }
+}
+
+/// Returns what a GET finds in the merged versions. A key that was never written has no siblings, but still a context.
+#[inline(always)]
+pub(super) fn read_result(state: &ShardState, key: &Key, versions: &VersionSet, quorum: QuorumReport) -> ReadResult {
+    let now = state.cluster_time();
+    ReadResult {
+        siblings: versions.siblings(now),
+        fields_expire_at: versions.fields_expire_at(now),
+        context: versions.context_token(state.context_key, key, state.view.version),
+        quorum,
+        replica_names: Vec::new(),
     }
 }
 

@@ -296,6 +296,8 @@ pub enum ScanMode {
     /// value, or at `max_bytes`. Values that have to be read, which large ones do not, count towards `max_bytes` at
     /// 1/16 of their size.
     WithoutValues { max_live: usize, max_bytes: usize },
+    /// The same, but with all values, except that a large key has only its [head](VersionSet::head).
+    WithSmallValues { max_live: usize, max_bytes: usize },
 }
 
 /// One page of a scan, in the order of the scan.
@@ -303,7 +305,7 @@ pub enum ScanMode {
 pub struct ScanPage {
     /// For [`ScanMode::Digests`]: keys and digests.
     pub digests: Vec<KeyDigest>,
-    /// For [`ScanMode::WithoutValues`]: all keys.
+    /// For [`ScanMode::WithoutValues`] and [`ScanMode::WithSmallValues`]: all keys.
     pub entries: Vec<(Key, Arc<VersionSet>)>,
     /// For [`ScanMode::Versions`]: the keys that the peer lacks.
     pub encoded: EncodedEntries,

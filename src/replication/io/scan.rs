@@ -29,7 +29,7 @@ pub fn storage_position(ring: Ring, key: &Key) -> Position<'_> {
 impl Scan {
     /// Whether the scan is in key order, as listings are. All other scans are in [storage order](storage_position).
     pub fn is_in_key_order(&self) -> bool {
-        matches!(self.mode, ScanMode::WithoutValues { .. })
+        matches!(self.mode, ScanMode::WithoutValues { .. } | ScanMode::WithSmallValues { .. })
     }
 
     /// Returns the position of a key in the order of this scan.
@@ -104,8 +104,8 @@ impl Scanner {
         match self.mode {
             ScanMode::Digests { max } => self.push_digest(max, key, &versions),
             ScanMode::Versions { max_bytes, .. } => self.push_versions(max_bytes, key, &versions, None),
-            ScanMode::WithoutValues { max_live, max_bytes } => {
-                self.push_without_values(max_live, max_bytes, key, &versions)
+            ScanMode::WithoutValues { max_live, max_bytes } | ScanMode::WithSmallValues { max_live, max_bytes } => {
+                self.push_listed(max_live, max_bytes, key, versions)
             }
         }
     }
@@ -167,12 +167,12 @@ impl Scanner {
         self.end_if_full(max_bytes, key)
     }
 
-    fn push_without_values(
+    fn push_listed(
         &mut self,
         max_live: usize,
         max_bytes: usize,
         key: Key,
-        versions: &VersionSet,
+        mut versions: Arc<VersionSet>,
     ) -> ControlFlow<()> {
         let is_live = versions.with_values().next().is_some();
         if is_live && self.live >= max_live {
@@ -180,12 +180,19 @@ impl Scanner {
             return ControlFlow::Break(());
         }
         self.live += usize::from(is_live);
-        let stripped = versions.with_empty_values();
-        self.bytes += key.as_bytes().len() + stripped.bytes();
-        if versions.bytes() < MIN_LARGE_SET_BYTES {
-            self.bytes += (versions.bytes() - stripped.bytes()) / READ_COST_DIVISOR;
+        let stored_bytes = versions.bytes();
+        let is_large = stored_bytes >= MIN_LARGE_SET_BYTES;
+        if matches!(self.mode, ScanMode::WithoutValues { .. }) {
+            Arc::make_mut(&mut versions).clear_values();
+        } else if is_large {
+            versions = Arc::new(versions.head());
         }
-        self.page.entries.push((key.clone(), Arc::new(stripped)));
+        let bytes = versions.bytes() - versions.omitted_bytes();
+        self.bytes += key.as_bytes().len() + bytes;
+        if !is_large {
+            self.bytes += (stored_bytes - bytes) / READ_COST_DIVISOR;
+        }
+        self.page.entries.push((key.clone(), versions));
         self.end_if_full(max_bytes, key)
     }
 

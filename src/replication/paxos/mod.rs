@@ -14,7 +14,7 @@
 
 pub(crate) mod acceptor;
 mod proposer;
-mod reader;
+pub(crate) mod reader;
 mod register;
 mod edit;
 mod tracker;

@@ -18,7 +18,7 @@ use smallvec::SmallVec;
 
 use super::register::Batch;
 use super::router::Router;
-use crate::causality::Floor;
+use crate::causality::{Floor, VersionSet};
 use crate::collections::table::Table;
 use crate::collections::timers::Timers;
 use crate::io::store::LocalStore;
@@ -319,23 +319,32 @@ impl Read {
         }
     }
 
-    /// Returns the result of a read that has its majority, unless this replica may have lost the register meanwhile, or
-    /// the value has expired. Only a proposer can make an expiry final.
+    /// Returns the result of a read that has its majority, unless this replica may have lost the register meanwhile.
     fn result(&self, state: &mut ShardState) -> Option<ReadResult> {
         let Phase::Confirming(register) = &self.phase else { return None };
-        let batch = Batch::new(register.as_deref(), Floor::default(), state.cluster_time());
-        if batch.is_changed() || state.epoch() != self.epoch || state.acceptor_statuses.losses() != self.losses {
+        if state.epoch() != self.epoch || state.acceptor_statuses.losses() != self.losses {
             return None;
         }
+        let result = read_confirmed(state, &self.key, register.as_deref(), self.confirmed)?;
         state.stats.paxos_quorum_reads += 1;
-        let n = state.quorums.n;
-        let quorum = QuorumReport {
-            n,
-            required: n / 2 + 1,
-            replicas: self.confirmed,
-            staleness_ms: Some(0),
-            ..QuorumReport::default()
-        };
-        Some(ReadResult { quorum, ..batch.read(&self.key) })
+        Some(result)
     }
+}
+
+/// Reads a register that a majority of this many `replicas` has confirmed. Returns `None` if its value has expired,
+/// since only a proposer can make that final.
+#[inline(always)]
+pub(crate) fn read_confirmed(
+    state: &ShardState,
+    key: &Key,
+    register: Option<&VersionSet>,
+    replicas: u8,
+) -> Option<ReadResult> {
+    let batch = Batch::new(register, Floor::default(), state.cluster_time());
+    if batch.is_changed() {
+        return None;
+    }
+    let n = state.quorums.n;
+    let quorum = QuorumReport { n, required: n / 2 + 1, replicas, staleness_ms: Some(0), ..QuorumReport::default() };
+    Some(ReadResult { quorum, ..batch.read(key) })
 }

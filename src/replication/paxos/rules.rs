@@ -10,6 +10,7 @@ use crate::ids::Lsn;
 use crate::peer::{AcceptorStatus, PullScope};
 use crate::ring::View;
 use crate::state::ShardState;
+use crate::state::continuations::VoterStanding;
 
 /// A few nodes: at most the replicas of a partition in two layouts.
 pub(crate) type Nodes = SmallVec<[NodeId; 4]>;
@@ -104,6 +105,18 @@ impl ShardState {
             && self.acceptor_statuses.get(partition) == AcceptorStatus::Recovered
             && !self.is_missing(partition)
             && self.view.serves_reads(partition)
+    }
+
+    /// Returns this shard's standing as a voter, or `None` if it may not vote.
+    pub(crate) fn voter_standing(&self, partition: Partition) -> Option<VoterStanding> {
+        let standing = VoterStanding { partition, epoch: self.epoch(), losses: self.acceptor_statuses.losses() };
+        self.may_vote(partition).then_some(standing)
+    }
+
+    /// Returns the epoch in which this shard could vote since it had this standing, unless that has changed.
+    pub(crate) fn voting_epoch_since(&self, standing: Option<VoterStanding>) -> Option<u64> {
+        let standing = standing?;
+        (self.voter_standing(standing.partition) == Some(standing)).then_some(standing.epoch)
     }
 
     /// Returns whether this shard's copy of a key counts towards a quorum read in `epoch`: it is absent, or a vote.

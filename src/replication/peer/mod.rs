@@ -260,12 +260,23 @@ pub struct List {
 }
 
 /// The response to [`PeerRequest::List`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Page {
     /// The keys in ascending order, with their versions.
     pub entries: Vec<(Key, Arc<VersionSet>)>,
     /// The last key of the page, or `None` if this is the last page.
     pub next: Option<Key>,
+    /// The epoch in which the replica could vote throughout its scan, so that it would [confirm](Confirm) the registers
+    /// that it has voted for. Needs cluster version 5.
+    pub voting_epoch: Option<u64>,
+}
+
+impl Page {
+    /// Looks up the versions of a key.
+    pub fn get(&self, key: &Key) -> Option<&VersionSet> {
+        let index = self.entries.binary_search_by(|(other, _)| other.cmp(key)).ok()?;
+        Some(&self.entries[index].1)
+    }
 }
 
 /// The response to [`PeerRequest::Pull`].

@@ -747,7 +747,7 @@ impl Shard {
         let (purpose, page) = state.store_reads.on_scanned(scan, page);
         match purpose {
             ScanPurpose::List(requester, attempt) => coordinator.on_local_page(state, requester, attempt, page),
-            ScanPurpose::ServeList(requester) => replica::on_list_scanned(state, requester, page),
+            ScanPurpose::ServeList(requester, standing) => replica::on_list_scanned(state, requester, standing, page),
             ScanPurpose::Pull(requester, pull) => serve::on_scanned(state, requester, &pull, page),
             ScanPurpose::Session(id) => repair.on_session_input(state, id, SessionInput::Scanned(page)),
             ScanPurpose::Copy(id) => {

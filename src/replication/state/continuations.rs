@@ -106,6 +106,15 @@ pub(crate) enum RequestRpc {
     Gather(CoreId),
 }
 
+/// The state in which a shard may vote in a partition. While it stays the same, the shard holds all of its votes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct VoterStanding {
+    pub(crate) partition: Partition,
+    pub(crate) epoch: u64,
+    /// How often the shard has lost registers.
+    pub(crate) losses: u64,
+}
+
 /// The continuation of an RPC.
 #[derive(Clone, Debug)]
 pub(crate) enum RpcPurpose {
@@ -215,8 +224,8 @@ impl KeyTask {
 pub(crate) enum ScanPurpose {
     /// The local page of a listing, with its attempt number.
     List(Requester, u32),
-    /// A page for a peer's listing.
-    ServeList(Requester),
+    /// A page for a peer's listing, with this shard's standing when the scan started.
+    ServeList(Requester, Option<VoterStanding>),
     /// A page for a peer's repair session.
     Pull(Requester, Box<Pull>),
     /// A page for a repair session that this shard has started.

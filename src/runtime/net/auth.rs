@@ -398,6 +398,7 @@ mod tests {
             prefix: Bytes::from(prefix),
             after: None,
             limit: 1,
+            with_values: false,
             options,
         })
     }

@@ -77,6 +77,7 @@ pub fn value_bytes(outcome: &Outcome) -> usize {
         }
         Ok(Reply::Group(outcomes)) => outcomes.iter().map(value_bytes).sum(),
         Ok(Reply::Edit(edit)) => edit.previous.as_ref().map_or(0, |value| value.len()),
-        Ok(Reply::Write(_) | Reply::Keys(_) | Reply::Changes(_)) | Err(_) => 0,
+        Ok(Reply::Keys(page)) => page.reads.iter().flat_map(|(_, read)| &read.siblings).map(Sibling::bytes).sum(),
+        Ok(Reply::Write(_) | Reply::Changes(_)) | Err(_) => 0,
     }
 }

@@ -452,7 +452,7 @@ impl Engine {
 
     /// Returns whether a scan is of an empty partition, and its page is the default one. It needs no disk read.
     pub fn is_empty_scan(&self, scan: &Scan) -> bool {
-        matches!(scan.mode, ScanMode::WithoutValues { .. } | ScanMode::Digests { .. })
+        !matches!(scan.mode, ScanMode::Versions { .. })
             && self.merkle_trees.tree(scan.partition).is_none_or(MerkleTree::is_empty)
     }
 

@@ -68,6 +68,7 @@ impl Lister {
             prefix: Bytes::new(),
             after: None,
             limit: self.rng.between(1, 3) as u16,
+            with_values: self.calls.is_multiple_of(2),
             options: RequestOptions { quorum, strict: self.rng.per_mille(500), ..RequestOptions::default() },
         }
     }

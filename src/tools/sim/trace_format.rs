@@ -112,7 +112,10 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
         }
         Ok(Reply::Group(outcomes)) => joined(outcomes.iter().map(self::outcome)),
         Ok(Reply::Keys(page)) => {
-            let keys = joined(page.keys.iter().map(ToString::to_string));
+            let keys = joined(page.keys.iter().map(|key| match page.reads.iter().find(|(read, _)| read == key) {
+                Some((_, read)) => format!("{key} with {}", self::outcome(&Ok(Reply::Read(read.clone())))),
+                None => key.to_string(),
+            }));
             let more = if page.next.is_some() { ", and more" } else { "" };
             format!("listed {keys}{more} (R {} of {})", page.quorum.required, page.quorum.n)
         }

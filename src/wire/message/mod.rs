@@ -329,6 +329,8 @@ pub struct ListKeys {
     pub after: Option<Key>,
     /// Maximum number of keys on the page, from 1 to [`MAX_PAGE_KEYS`].
     pub limit: u16,
+    /// Asks for [`Page::reads`].
+    pub with_values: bool,
     /// Quorum and timeout.
     pub options: RequestOptions,
 }
@@ -494,6 +496,9 @@ pub struct VersionInfo {
 pub struct Page {
     /// The keys, in byte order.
     pub keys: Vec<Key>,
+    /// For some of the keys, in the same order, what a get with the listing's quorum would have returned. A key has no
+    /// such result if it is large or its replicas differ, or unless [`ListKeys::with_values`] is set.
+    pub reads: Vec<(Key, ReadResult)>,
     /// The key after which the next page starts, or `None` at the end of the partition. Even an empty page may be
     /// followed by more pages, because a replica scans only a limited number of tombstones per page.
     pub next: Option<Key>,

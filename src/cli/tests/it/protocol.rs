@@ -92,7 +92,14 @@ fn delete(name: &str, mode: WriteMode, options: RequestOptions) -> Request {
 }
 
 fn keys(limit: u16, options: RequestOptions) -> Request {
-    Request::ListKeys(ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit, options })
+    Request::ListKeys(ListKeys {
+        partition: Partition(0),
+        prefix: Bytes::new(),
+        after: None,
+        limit,
+        with_values: false,
+        options,
+    })
 }
 
 fn expiring(expiry: Expiry) -> RequestOptions {

@@ -262,9 +262,9 @@ fn key_copy() -> BoxedStrategy<Box<KeyCopy>> {
 }
 
 fn list_keys() -> BoxedStrategy<Request> {
-    (list(), options())
-        .prop_map(|(List { partition, prefix, after, limit }, options)| {
-            Request::ListKeys(ListKeys { partition, prefix, after, limit, options })
+    (list(), any::<bool>(), options())
+        .prop_map(|(List { partition, prefix, after, limit }, with_values, options)| {
+            Request::ListKeys(ListKeys { partition, prefix, after, limit, with_values, options })
         })
         .boxed()
 }
@@ -321,11 +321,19 @@ prop_compose! {
 }
 
 fn read_reply() -> BoxedStrategy<Reply> {
+    read_result().prop_map(Reply::Read).boxed()
+}
+
+fn read_result() -> BoxedStrategy<ReadResult> {
     let sibling = (dot(), field(), value(), wall_time(), expires_at())
         .prop_map(|(dot, field, value, written_at, expires_at)| Sibling { dot, field, value, written_at, expires_at });
     (vec(sibling, 0..4), bytes(0..90), quorum_report(), vec("[a-z]{0,9}", 0..4), expires_at())
-        .prop_map(|(siblings, context, quorum, replica_names, fields_expire_at)| {
-            Reply::Read(ReadResult { siblings, context, quorum, fields_expire_at, replica_names })
+        .prop_map(|(siblings, context, quorum, replica_names, fields_expire_at)| ReadResult {
+            siblings,
+            context,
+            quorum,
+            fields_expire_at,
+            replica_names,
         })
         .boxed()
 }
@@ -355,8 +363,10 @@ prop_compose! {
 }
 
 fn page() -> BoxedStrategy<Reply> {
-    (vec(key(), 0..5), option::of(key()), quorum_report())
-        .prop_map(|(keys, next, quorum)| Reply::Keys(Page { keys, next, quorum }))
+    (vec(key(), 0..5), vec(read_result(), 0..3), option::of(key()), quorum_report())
+        .prop_map(|(keys, results, next, quorum)| {
+            Reply::Keys(Page { reads: keys.iter().cloned().zip(results).collect(), keys, next, quorum })
+        })
         .boxed()
 }
 
@@ -598,7 +608,8 @@ fn acceptor_state() -> BoxedStrategy<AcceptorState> {
 
 fn repair_response() -> BoxedStrategy<PeerResponse> {
     let entry = (key(), versions().prop_map(Arc::new));
-    let page = (vec(entry, 0..4), option::of(key())).prop_map(|(entries, next)| crate::peer::Page { entries, next });
+    let page = (vec(entry, 0..4), option::of(key()), any::<Option<u64>>())
+        .prop_map(|(entries, next, voting_epoch)| crate::peer::Page { entries, next, voting_epoch });
     let entries = vec((key(), versions()), 0..4)
         .prop_map(|entries| entries.iter().map(|(key, versions)| (key, versions)).collect());
     let pulled = (entries, bits(), option::of(key()), any::<u16>())

@@ -276,15 +276,15 @@ fn requests() -> Vec<Sample> {
         operation: operation_id(),
         options: RequestOptions { max_staleness_ms: None, ..options() },
     });
-    let keys = |after| {
-        Request::ListKeys(ListKeys {
-            partition: Partition(484),
-            prefix: Bytes::from_static(b"cart:"),
-            after,
-            limit: 100,
-            options: RequestOptions { max_staleness_ms: None, ..options() },
-        })
+    let list = |after| ListKeys {
+        partition: Partition(484),
+        prefix: Bytes::from_static(b"cart:"),
+        after,
+        limit: 100,
+        with_values: false,
+        options: RequestOptions { max_staleness_ms: None, ..options() },
     };
+    let keys = |after| Request::ListKeys(list(after));
     let edit = |change| Request::Edit(Edit::new(key("cart:17"), change));
     let set = Change::Set { value: text("two apples"), condition: SetCondition::IfPresent, keeps_expiry: true };
     let set =
@@ -320,6 +320,7 @@ fn requests() -> Vec<Sample> {
         single("siblings", Request::Siblings(key("cart:17"))),
         single("keys-first", keys(None)),
         single("keys-next", keys(Some(key("cart:17")))),
+        single("keys-values", Request::ListKeys(ListKeys { with_values: true, ..list(None) })),
         single(
             "changes",
             Request::Changes(ListChanges {
@@ -387,7 +388,9 @@ fn responses() -> Vec<Sample> {
         versions: vec![version(8, Some(text("two apples")), operation_id()), version(9, None, None)],
         context,
     });
-    let page = |next| Reply::Keys(Page { keys: vec![key("cart:17"), key("cart:4")], next, quorum: quorum_report() });
+    let page = |next| {
+        Reply::Keys(Page { keys: vec![key("cart:17"), key("cart:4")], reads: vec![], next, quorum: quorum_report() })
+    };
     let info = NodeInfo {
         name: "node-a".to_owned(),
         version: "0.1.0".to_owned(),
@@ -420,6 +423,8 @@ fn responses() -> Vec<Sample> {
         fields_expire_at: None,
         replica_names: vec![],
     };
+    let reads = vec![(key("cart:4"), fields.clone())];
+    let values = Page { keys: vec![key("cart:17"), key("cart:4")], reads, next: None, quorum: quorum_report() };
     let single = |name, reply| Sample::response(name, ClientResponse::Single(Ok(reply)));
     vec![
         single("read", found),
@@ -432,6 +437,7 @@ fn responses() -> Vec<Sample> {
         single("siblings", siblings),
         single("page", page(Some(key("cart:5")))),
         single("page-last", page(None)),
+        single("page-values", Reply::Keys(values)),
         single(
             "changes",
             Reply::Changes(ChangedKeys {
@@ -641,7 +647,7 @@ fn peer_requests() -> Vec<Sample> {
 fn peer_responses() -> Vec<Sample> {
     let versions = Arc::new(two_versions());
     let rejected = |rejection| Ok(PeerResponse::Rejected(rejection));
-    let page = |entries, next| Ok(PeerResponse::Page(Box::new(PeerPage { entries, next })));
+    let page = |entries, next| Ok(PeerResponse::Page(Box::new(PeerPage { entries, next, voting_epoch: None })));
     let entries = [(&key("cart:17"), &*versions)].into_iter().collect();
     let pulled =
         crate::peer::PulledPage { entries, matched: vec![true, false], next: Some(key("cart:17")), pause_ms: 250 };
@@ -686,6 +692,7 @@ fn peer_responses() -> Vec<Sample> {
         ("rewound", Ok(PeerResponse::Rewound { by_ms: 130, digests: [1, 0x1234].into() })),
         ("digests", Ok(PeerResponse::Digests(vec![1, 0x1234]))),
         ("page-empty", page(vec![], None)),
+        ("page-votes", Ok(PeerResponse::Page(Box::new(PeerPage { voting_epoch: Some(6), ..PeerPage::default() })))),
         ("page", page(vec![(key("cart:17"), versions)], Some(key("cart:17")))),
         ("pulled", Ok(PeerResponse::Pulled(Box::new(pulled)))),
         ("acceptors", Ok(PeerResponse::Acceptors([Some(acceptor), None].into()))),

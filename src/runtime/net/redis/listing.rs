@@ -92,6 +92,7 @@ impl Listing {
                         prefix,
                         after,
                         limit: MAX_PAGE_LIMIT,
+                        with_values: false,
                         options: RequestOptions { strict: self.goal == Goal::Delete, ..RequestOptions::default() },
                     }));
                 }

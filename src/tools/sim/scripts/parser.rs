@@ -40,7 +40,15 @@ pub(super) fn request(words: &[&str], context: Option<&Bytes>, started_at: WallT
         "get" => Request::Get(Get { after: words.contains(&"context").then(context), key, options }),
         "list" => {
             let partition = ring.partition(&key);
-            Request::ListKeys(ListKeys { partition, prefix: Bytes::new(), after: None, limit: 100, options })
+            let with_values = words.contains(&"values");
+            Request::ListKeys(ListKeys {
+                partition,
+                prefix: Bytes::new(),
+                after: None,
+                limit: 100,
+                with_values,
+                options,
+            })
         }
         "delete" => Request::Delete(Delete { key, mode, operation, options }),
         "add" | "touch" | "claim" | "take" => {

@@ -10,8 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use sloop_checker::{self as checker, Action, OpId, Operation, Options, Replaces, Timeline, Timestamp};
 use sloop_wire::message::{
-    FieldChange, ListKeys, Outcome, Page, Patch, PatchTtl, ReadResult, Reply, Request, ServerError, WriteMode,
-    WriteResult,
+    FieldChange, Get, ListKeys, Outcome, Page, Patch, PatchTtl, ReadResult, Reply, Request, RequestOptions,
+    ServerError, WriteMode, WriteResult,
 };
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Instant, Key, OperationId, Value};
@@ -130,6 +130,15 @@ impl History {
         if let Request::ListKeys(list) = request {
             let listing = Operation { options, end: Timestamp(now.0), ..begin(caller, started_at, Action::List) };
             let page = if let Some(Ok(Reply::Keys(page))) = outcome { Some(page) } else { None };
+            for (key, read) in page.iter().flat_map(|page| &page.reads) {
+                // The value on a page has to be one that a get could have returned.
+                let quorum = if key.is_linearizable() { 0 } else { list.options.quorum };
+                let options = RequestOptions { quorum, ..RequestOptions::default() };
+                let get = Request::Get(Get { options, ..Get::new(key.clone()) });
+                self.on_invoked(started_at, caller, &get);
+                let outcome = Ok(Reply::Read(read.clone()));
+                self.on_received(now, &Exchange { request: &get, outcome: Some(&outcome), ..*exchange })?;
+            }
             return self.on_listed(list, page, &listing);
         }
         let log = request.key().and_then(|key| self.keys.get_mut(key)).expect("every reply has a request");
@@ -164,7 +173,7 @@ impl History {
         }
     }
 
-    /// Records a page as one operation for each key in its range.
+    /// Records a page as one operation for each key in its range that has no value on it.
     fn on_listed(&mut self, list: &ListKeys, page: Option<&Page>, listing: &Operation) -> CheckResult {
         let mut listed = vec![];
         for (key, log) in &mut self.keys {
@@ -178,12 +187,18 @@ impl History {
             if let Some(page) = page {
                 let present = page.keys.contains(key);
                 listed.extend(present.then(|| key.clone()));
+                if page.reads.iter().any(|(read, _)| read == key) {
+                    continue;
+                }
                 outcome = checker::Outcome::Listed { present, level: page.quorum.into() };
             }
             log.operations.push((Operation { outcome, ..listing.clone() }, Attempts::default()));
         }
         match page {
             Some(page) if page.keys != listed => fail(format!("{page:?} is not a sorted part of {list:?}")),
+            Some(page) if page.reads.iter().any(|(key, _)| !listed.contains(key)) => {
+                fail(format!("{page:?} has the value of a key that it does not list"))
+            }
             _ => Ok(()),
         }
     }

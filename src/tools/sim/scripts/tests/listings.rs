@@ -68,3 +68,23 @@ fn strict_listing_does_not_rely_on_the_clock() {
 > list =k strict at replica2 -> listed nothing",
     );
 }
+
+#[test]
+fn listing_has_the_values_on_which_the_replicas_agree() {
+    for key in ["k", "=k"] {
+        check(&format!(
+            "cluster linearizable
+> put {key} 1 at replica1 -> written
+> wait 100ms
+> list {key} values at replica2 -> listed \"{key}\" with found 1"
+        ));
+    }
+}
+
+#[test]
+fn listing_leaves_the_value_of_a_failed_write_to_a_get() {
+    check_after_failed_writes(
+        "> heal
+> list =k strict values at replica1 -> listed \"=k\" (R",
+    );
+}

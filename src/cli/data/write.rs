@@ -7,7 +7,7 @@ use std::time::Duration;
 use argh::FromArgs;
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
-use sloop_client::{Client, Error, Key, Operation, ServerError, Value, WriteMode, WriteResult};
+use sloop_client::{Client, Entry, Error, Key, Operation, ServerError, Value, WriteMode, WriteResult};
 use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::message::context_revision;
 use sloop_wire::quorum::{LOCAL_QUORUM, parse_quorum};
@@ -285,7 +285,7 @@ impl Del {
 
     async fn delete_listed(&self, client: &Client, prefix: Vec<u8>, deleted: &mut u64) -> Result<(), CliError> {
         let mut listing = client.list(prefix).strict().quorum(self.read_quorum());
-        while let Some(page) = listing.next_page().await? {
+        while let Some(page) = listing.next_entries().await? {
             for keys in page.chunks(DELETE_BATCH_KEYS) {
                 self.delete_batch(client, keys, deleted).await?;
             }
@@ -293,17 +293,23 @@ impl Del {
         Ok(())
     }
 
-    /// Reads the keys and deletes exactly the values that it has read.
-    async fn delete_batch(&self, client: &Client, keys: &[Key], deleted: &mut u64) -> Result<(), CliError> {
-        let mut deletes = JoinSet::new();
-        for (key, entry) in keys.iter().zip(client.get_many_with_quorum(keys, self.read_quorum()).await) {
-            let entry = entry.map_err(|error| key_error(key, &error))?;
-            if !entry.is_absent() {
-                let quorum = self.quorum.filter(|_| !entry.key().is_linearizable()).unwrap_or(0);
-                deletes.spawn(client.delete(entry.key()).context(&entry).quorum(quorum).into_future());
-            }
+    /// Reads the keys that were listed without their values, and deletes exactly the values that have been read.
+    async fn delete_batch(
+        &self,
+        client: &Client,
+        keys: &[(Key, Option<Entry>)],
+        deleted: &mut u64,
+    ) -> Result<(), CliError> {
+        let delete = |entry: &Entry| {
+            let quorum = self.quorum.filter(|_| !entry.key().is_linearizable()).unwrap_or(0);
+            (!entry.is_absent()).then(|| client.delete(entry.key()).context(entry).quorum(quorum))
+        };
+        let mut deletes = Vec::from_iter(keys.iter().filter_map(|(_, entry)| delete(entry.as_ref()?)));
+        let unread = Vec::from_iter(keys.iter().filter(|(_, entry)| entry.is_none()).map(|(key, _)| key));
+        for (key, entry) in unread.iter().zip(client.get_many_with_quorum(&unread, self.read_quorum()).await) {
+            deletes.extend(delete(&entry.map_err(|error| key_error(key, &error))?));
         }
-        let results = deletes.join_all().await;
+        let results = JoinSet::from_iter(deletes.into_iter().map(IntoFuture::into_future)).join_all().await;
         *deleted += results.iter().filter(|result| result.is_ok()).count() as u64;
         // A linearizable key that has changed since the read keeps its new value, like an ordinary one.
         let is_failure = |error: &Error| !matches!(error, Error::Server(ServerError::PreconditionFailed { .. }));

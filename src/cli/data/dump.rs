@@ -59,7 +59,7 @@ impl Dump {
         let options = ReadOptions { quorum: self.quorum, skip_unreadable: self.skip_unreadable, barrier_quorum: None };
         let prefix = prefix(&self.prefix, self.hex)?;
         let options = options.pass_barrier(&client, &prefix).await?;
-        let mut entries = Entries::open(&client, client.list(prefix.clone()).strict(), options).await?;
+        let mut entries = Entries::open(&client, client.list(prefix.clone()).strict(), options).await?.in_hash_order();
         let mut manifest = Manifest { quorum: self.quorum.map(format_quorum), ..Manifest::default() };
         out.line(&dump_format::header(manifest.clone()))?;
         let mut keys = 0;

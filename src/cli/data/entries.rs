@@ -1,5 +1,6 @@
-//! Reads the values of many keys, such as all those of a listing.
+//! Reads the values of many keys, such as all those of a listing. Its pages have most of them, and gets read the rest.
 
+use std::cmp::Ordering;
 use std::mem;
 
 use sloop_client::{Client, Entry, Error, Key, LOCAL_QUORUM, Listing, ReplicaState, ServerError};
@@ -13,11 +14,17 @@ use super::retry::{Retries, with_retries};
 use super::run::key_error;
 use crate::command::{CliError, print_stderr};
 
-/// Maximum number of keys in a batch.
+/// Maximum number of gets for a batch.
 const MAX_BATCH_KEYS: usize = 100;
 
 /// Target size of the values in a batch.
 const TARGET_BATCH_BYTES: usize = 4 * 1024 * 1024;
+
+/// Maximum number of keys in a batch that need no get.
+const MAX_LISTED_KEYS: usize = 1_000;
+
+/// Maximum memory usage of the values that wait for the rest of their partition, in bytes. Further ones are read again.
+const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
 
 const RESCUE_HINT: &str =
     "To save what is left, use --quorum local or --quorum 1, and if that fails too, add --skip-unreadable";
@@ -76,8 +83,10 @@ impl ReadError {
 
 type Batch = Vec<(Key, Vec<SavedValue>)>;
 
-/// Iterates over the keys of a listing with their values, in hash order. That order is the same on every cluster,
-/// regardless of its partitions and nodes.
+/// Keys, each with its values unless it needs a get.
+type Listed = Vec<(Key, Option<Vec<SavedValue>>)>;
+
+/// Iterates over the keys of a listing with their values.
 pub(super) struct Entries {
     client: Client,
     /// The source of further keys, unless all were given at the start.
@@ -89,10 +98,13 @@ pub(super) struct Entries {
     /// The highest revision that a linearizable read has returned.
     pub(super) highest_revision: u64,
     /// The first page of the next partition, if it has already been fetched.
-    page: Vec<Key>,
-    /// The remaining keys of the current partition, in reverse order.
-    keys: Vec<Key>,
-    /// Size of the next batch.
+    page: Listed,
+    /// The keys that wait for the end of the current partition.
+    waiting: Listed,
+    /// The keys of the next batches, in reverse order.
+    keys: Listed,
+    is_in_hash_order: bool,
+    /// Number of gets for the next batch.
     batch_size: usize,
 }
 
@@ -115,27 +127,52 @@ impl Entries {
             skipped: Partitions::default(),
             highest_revision: 0,
             page: vec![],
-            keys,
+            waiting: vec![],
+            keys: keys.into_iter().map(|key| (key, None)).collect(),
+            is_in_hash_order: false,
             batch_size: 1,
         }
+    }
+
+    /// Sorts the keys of the listing by their hashes. That order is the same on every cluster, regardless of its
+    /// partitions and nodes.
+    pub(super) fn in_hash_order(self) -> Entries {
+        Entries { is_in_hash_order: true, ..self }
     }
 
     /// Returns the next batch of keys, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Batch>, ReadError> {
         if self.keys.is_empty() {
-            self.keys = self.next_partition().await?;
-            // The sort is stable, so keys with the same hash stay in listing order.
-            self.keys.sort_by_key(Key::ring_hash);
+            self.keys = self.next_keys().await?;
             self.keys.reverse();
         }
-        let mut batch = self.keys.split_off(self.keys.len().saturating_sub(self.batch_size));
-        if batch.is_empty() {
+        if self.keys.is_empty() {
             return Ok(None);
         }
-        batch.reverse();
+        let mut entries = vec![];
+        let mut unread = vec![];
+        while unread.len() < self.batch_size && entries.len() < MAX_LISTED_KEYS {
+            match self.keys.pop() {
+                Some((key, Some(values))) => entries.push((key, values)),
+                Some((key, None)) => unread.push(key),
+                None => break,
+            }
+        }
+        if !unread.is_empty() {
+            entries.extend(self.get_batch(&unread).await?);
+            entries.sort_unstable_by(|(a, _), (b, _)| hash_order(a, b));
+        }
+        if self.listing.is_some() {
+            entries.retain(|(_, values)| !values.iter().all(SavedValue::is_key_ttl));
+        }
+        Ok(Some(entries))
+    }
+
+    /// Reads keys with retries, and sizes the next batch.
+    async fn get_batch(&mut self, batch: &[Key]) -> Result<Batch, ReadError> {
         let mut retries = Retries::default();
-        let mut entries = loop {
-            match self.read(&batch, &retries).await {
+        let entries = loop {
+            match self.read(batch, &retries).await {
                 Ok(entries) => break entries,
                 Err(ReadError { key, error }) => retries.wait(error).await.map_err(|error| ReadError { key, error })?,
             }
@@ -144,10 +181,7 @@ impl Entries {
         // Batches grow gradually but shrink immediately, so that large values fit in memory.
         self.batch_size =
             (batch.len() * TARGET_BATCH_BYTES / bytes.max(1)).clamp(1, MAX_BATCH_KEYS.min(2 * self.batch_size));
-        if self.listing.is_some() {
-            entries.retain(|(_, values)| !values.iter().all(SavedValue::is_key_ttl));
-        }
-        Ok(Some(entries))
+        Ok(entries)
     }
 
     /// Reads keys, which must be of one partition if there are any [`ReadOptions`].
@@ -170,13 +204,12 @@ impl Entries {
         for (key, result) in others.into_iter().chain(registers).zip(results) {
             match result {
                 Err(error) if self.options.may_skip(&error, retries) => {
-                    self.skipped.0.insert(self.partition(keys).ok_or(error)?.0);
+                    self.skipped.0.insert(self.partition(&key).ok_or(error)?.0);
                 }
                 Err(error) => return Err(ReadError { key: Some(key), error }),
                 Ok(values) => entries.push((key, values)),
             }
         }
-        entries.sort_by_key(|(key, _)| (key.ring_hash(), key.clone()));
         Ok(entries)
     }
 
@@ -213,36 +246,66 @@ impl Entries {
         Ok(Vec::from_iter(saved))
     }
 
-    /// Returns all keys of the next non-empty partition, in byte order.
-    async fn next_partition(&mut self) -> Result<Vec<Key>, Error> {
-        let mut keys = mem::take(&mut self.page);
-        while let Some(page) = self.next_page().await? {
-            if !keys.is_empty() && self.partition(&keys) != self.partition(&page) {
-                self.page = page;
+    /// Returns the next keys of the listing, or none at its end.
+    ///
+    /// Keys that need a get wait for the end of their partition even if the order does not matter. Sorted by hash, each
+    /// batch is a random sample, whose size predicts that of the next.
+    async fn next_keys(&mut self) -> Result<Listed, Error> {
+        let mut ready = vec![];
+        let mut bytes = 0;
+        while ready.is_empty() {
+            if self.page.is_empty() {
+                self.page = self.next_page().await?.unwrap_or_default();
+            }
+            let Some((next, _)) = self.page.first() else { break };
+            if self.waiting.first().is_some_and(|(first, _)| self.partition(first) != self.partition(next)) {
                 break;
             }
-            keys.extend(page);
+            for (key, values) in mem::take(&mut self.page) {
+                if values.is_some() && !self.is_in_hash_order {
+                    ready.push((key, values));
+                } else {
+                    bytes += values.as_deref().map_or(0, memory_usage);
+                    self.waiting.push((key, if bytes <= MAX_WAITING_BYTES { values } else { None }));
+                }
+            }
         }
-        Ok(keys)
+        if ready.is_empty() {
+            ready = mem::take(&mut self.waiting);
+            ready.sort_unstable_by(|(a, _), (b, _)| hash_order(a, b));
+        }
+        Ok(ready)
     }
 
-    fn partition(&self, keys: &[Key]) -> Option<Partition> {
-        Some(self.listing.as_ref()?.cursor()?.ring().partition(keys.first()?))
+    fn partition(&self, key: &Key) -> Option<Partition> {
+        Some(self.listing.as_ref()?.cursor()?.ring().partition(key))
     }
 
-    async fn next_page(&mut self) -> Result<Option<Vec<Key>>, Error> {
+    async fn next_page(&mut self) -> Result<Option<Listed>, Error> {
         let mut retries = Retries::default();
         loop {
             let Some(listing) = &mut self.listing else { return Ok(None) };
-            match listing.next_page().await {
+            match listing.next_entries().await {
                 Err(error) if self.options.may_skip(&error, &retries) => {
                     self.skipped.0.insert(listing.skip_failed_partition().ok_or(error)?.0);
                 }
                 Err(error) => retries.wait(error).await?,
-                page => return page,
+                Ok(None) => return Ok(None),
+                Ok(Some(page)) => {
+                    let listed = page.into_iter().map(|(key, entry)| (key, entry.map(|entry| self.values_of(&entry))));
+                    return Ok(Some(listed.collect()));
+                }
             }
         }
     }
+}
+
+fn hash_order(a: &Key, b: &Key) -> Ordering {
+    (a.ring_hash(), a).cmp(&(b.ring_hash(), b))
+}
+
+fn memory_usage(values: &[SavedValue]) -> usize {
+    size_of_val(values) + values.iter().map(SavedValue::bytes).sum::<usize>()
 }
 
 /// Returns whether other partitions may be readable despite this error.

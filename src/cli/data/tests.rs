@@ -310,6 +310,23 @@ async fn interrupted_listing_prints_resume_command() {
     assert!(Keys::from_args(&["keys"], &["--after", "yesterday"]).unwrap_err().output.contains("invalid cursor"));
 }
 
+#[tokio::test]
+async fn dump_is_in_hash_order_whether_or_not_a_key_needs_a_get() {
+    let shell = Shell::start().await;
+    let mut keys = Vec::from_iter((0..300).map(|n| Key::new(format!("{}{{tag}}{n}", ["", "="][n % 2])).unwrap()));
+    let value = |key: &Key| "v".repeat(if key.ring_hash().is_multiple_of(7) { 40_000 } else { 1 });
+    assert!(shell.client.put_many(keys.iter().map(|key| (key, value(key)))).await.iter().all(Result::is_ok));
+    keys.sort_by_key(Key::ring_hash);
+    let lines = keys.iter().map(|key| {
+        let saved = dump_format::SavedValue { field: None, value: Value::new(value(key)).unwrap(), expires_at: None };
+        dump_format::entry(key, &[saved]).unwrap()
+    });
+    assert!(shell.dump(&[]).await.lines().filter(|line| line.contains("siblings")).eq(lines));
+
+    assert_eq!(json(shell.del(&["--all", "--yes", "--json"]).await)["keys"], 300);
+    assert_eq!(shell.keys(&[]).await.0, "");
+}
+
 async fn populated() -> Shell {
     let shell = Shell::start().await;
     for n in 0..250 {

@@ -8,11 +8,13 @@
 //! that is corrupt, the backup seems to be another cluster's, which does no harm.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read, Write};
+use std::mem;
 
 use flate2::bufread::GzDecoder;
-use flate2::{Compression, Crc, GzBuilder};
+use flate2::{Crc, GzBuilder};
 use sloop_client::ClusterId;
 
+use super::compressor::Compressor;
 use crate::data::dump_reader::MAX_LINE_BYTES;
 
 /// The uncompressed size at which a block ends. It exceeds this by at most one line.
@@ -24,7 +26,7 @@ const MAX_BLOCK_BYTES: u64 = BLOCK_BYTES as u64 + MAX_LINE_BYTES;
 const CLUSTER_SUBFIELD: [u8; 4] = [b'S', b'C', 16, 0];
 
 pub(super) struct BlockWriter<W> {
-    out: W,
+    out: Compressor<W>,
     block: Vec<u8>,
     /// The comment for the next block, which must not contain a zero byte.
     pub(super) comment: Option<String>,
@@ -34,18 +36,23 @@ pub(super) struct BlockWriter<W> {
 
 impl<W: Write> BlockWriter<W> {
     pub(super) fn new(out: W) -> BlockWriter<W> {
-        BlockWriter { out, block: vec![], comment: None, cluster: None }
+        BlockWriter { out: Compressor::new(out), block: vec![], comment: None, cluster: None }
     }
 
     pub(super) fn line(&mut self, text: &str) -> io::Result<()> {
         if self.block.len() >= BLOCK_BYTES {
-            self.finish_block()?;
+            self.end_block()?;
         }
         writeln!(self.block, "{text}")
     }
 
     /// Writes and flushes the buffered lines.
     pub(super) fn finish_block(&mut self) -> io::Result<()> {
+        self.end_block()?;
+        self.out.flush()
+    }
+
+    fn end_block(&mut self) -> io::Result<()> {
         let mut builder = GzBuilder::new();
         if let Some(comment) = self.comment.take() {
             builder = builder.comment(with_checksum(&comment));
@@ -53,11 +60,7 @@ impl<W: Write> BlockWriter<W> {
         if let Some(cluster) = self.cluster.take() {
             builder = builder.extra([&CLUSTER_SUBFIELD[..], &cluster.0.to_be_bytes()].concat());
         }
-        // Level 1 may use fixed Huffman codes, which cannot undo the overhead of base64.
-        let mut encoder = builder.write(&mut self.out, Compression::new(2));
-        encoder.write_all(&self.block)?;
-        self.block.clear();
-        encoder.finish()?.flush()
+        self.out.push(builder, mem::take(&mut self.block))
     }
 }
 

@@ -8,6 +8,7 @@ mod base;
 mod blocks;
 mod chain;
 mod changed_keys;
+mod compressor;
 mod file;
 mod nightly;
 mod restore;

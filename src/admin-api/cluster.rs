@@ -82,7 +82,7 @@ impl From<&ring::LayoutChange> for LayoutChange {
         let step = match change.step {
             ring::ChangeStep::Write => ChangeStep::Write,
             ring::ChangeStep::Transfer => ChangeStep::Transfer,
-            ring::ChangeStep::Read => ChangeStep::Read,
+            ring::ChangeStep::Read | ring::ChangeStep::Gather => ChangeStep::Read,
         };
         LayoutChange { from: change.current.id().into(), to: change.pending.id().into(), step }
     }

@@ -207,7 +207,7 @@ impl From<membership::CompletedStep> for ChangeProgress {
             membership::CompletedStep::None => ChangeProgress::None,
             membership::CompletedStep::Write => ChangeProgress::Write,
             membership::CompletedStep::Transfer | membership::CompletedStep::Ready => ChangeProgress::Transfer,
-            membership::CompletedStep::Read => ChangeProgress::Read,
+            membership::CompletedStep::Read | membership::CompletedStep::Gather => ChangeProgress::Read,
             membership::CompletedStep::Switched | membership::CompletedStep::Cleanup => ChangeProgress::Done,
         }
     }

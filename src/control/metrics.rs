@@ -262,7 +262,7 @@ impl Metrics {
         self.change_step.set(view.change.as_deref().map_or(0.0, |change| match change.step {
             ChangeStep::Write => 1.0,
             ChangeStep::Transfer => 2.0,
-            ChangeStep::Read => 3.0,
+            ChangeStep::Read | ChangeStep::Gather => 3.0,
         }));
         for member in view.members.iter().filter(|member| member.node != view.me) {
             self.set_rtt(&member.name, member.rtt);

@@ -258,7 +258,7 @@ async fn submit(state: &AppState, view: &View, command: AdminCommand, revision: 
     let revision = plan.revision();
     let leaving = leaving(&plan, &node.snapshot.borrow().members);
     let plan = estimate(&plan, view, &stats, rate, leaving);
-    let is_switching = view.change.as_ref().is_some_and(|change| change.step == ChangeStep::Read);
+    let is_switching = view.change.as_ref().is_some_and(|change| change.step >= ChangeStep::Read);
     let can_cancel = plan.pending.is_some() && plan.cancel_waits_for.is_none() && !is_switching;
     Ok(response::json(&PlanResponse { explanation: PlanExplanation::of(&plan), plan, can_cancel, revision }))
 }

@@ -41,6 +41,7 @@ fn change_status(
         }
         ChangeStep::Transfer => CompletedStep::Transfer,
         ChangeStep::Read => CompletedStep::Read,
+        ChangeStep::Gather => CompletedStep::Gather,
     };
     let mut nodes = Vec::new();
     for (record, completed) in progress {

@@ -24,7 +24,7 @@ use crate::state::continuations::RequestRpc;
 use crate::state::verdict::Verdict;
 
 /// Number of polls for which a consumer that could catch up waits nevertheless, for the remaining replicas. They make
-/// up for lost logs, and for writes that a new replica has copied without logging them.
+/// up for lost logs.
 const MAX_PATIENT_POLLS: u8 = 20;
 
 /// What follows a page that has reached the ends of the logs.
@@ -176,10 +176,8 @@ impl Poll {
             progress: self.reports.values().fold(0, |sum, report| report.copies.saturating_add(sum)),
             waiting_for: gaps.into_iter().map(|node| state.view.node_name(node)).collect(),
         };
-        let awaits_witness =
-            || self.partitions.iter().any(|p| self.coverage(state).can_escape_unlogged(*p, &witnesses));
-        let may_end = || has_no_gap && (barrier.polls >= MAX_PATIENT_POLLS || !(awaits_total || awaits_witness()));
-        if status.is_done || !(is_total || may_end()) {
+        let may_end = has_no_gap && (barrier.polls >= MAX_PATIENT_POLLS || !awaits_total);
+        if status.is_done || !(is_total || may_end) {
             return (status, false);
         }
         for (node, member) in &mut cursor.members {

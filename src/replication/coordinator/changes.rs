@@ -40,6 +40,8 @@ pub(super) struct PendingChanges {
     /// The members that have been asked and have not responded, each with whether it is worth waiting for.
     in_flight: BTreeMap<NodeId, bool>,
     pages: BTreeMap<NodeId, LogPage>,
+    /// The members that had left the layout before they were asked, so that their logs have ended.
+    leavers: BTreeSet<NodeId>,
     /// The page, while it waits for a poll of the shards.
     poll: Option<(ChangedKeys, Box<Poll>)>,
 }
@@ -67,7 +69,8 @@ impl PendingChanges {
         if !cursor.members.is_empty() {
             update_members(&mut cursor, view);
         }
-        Ok(PendingChanges { request, cursor, in_flight: BTreeMap::new(), pages: BTreeMap::new(), poll: None })
+        let leavers = cursor.members.keys().copied().filter(|node| has_left_layout(view, *node)).collect();
+        Ok(PendingChanges { request, cursor, in_flight: BTreeMap::new(), pages: BTreeMap::new(), leavers, poll: None })
     }
 
     /// Lists the next existing keys, or else asks the members for their logs.
@@ -276,7 +279,7 @@ impl PendingChanges {
             member.is_skipped |= is_skipped;
             has_new_loss |= is_lost || is_skipped;
             voids_proof |= is_lost && member.is_witness;
-            member.state = if is_at_end && has_left_layout(view, *node) {
+            member.state = if is_at_end && self.leavers.contains(node) {
                 ReadState::Finished
             } else {
                 ReadState::At(blocks.last().map_or(start, |block| block.end))

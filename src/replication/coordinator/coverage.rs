@@ -30,24 +30,6 @@ pub(super) struct Coverage<'a> {
 impl Coverage<'_> {
     /// Returns whether a write that has reached its quorum in this layout can escape these `witnesses`.
     pub(super) fn can_escape(&self, layout: &Layout, partition: Partition, witnesses: &BTreeSet<NodeId>) -> bool {
-        self.can_escape_from(0, layout, partition, witnesses)
-    }
-
-    /// Returns whether it can if a holder is covered only once all witnesses have gathered it. A new replica copies
-    /// writes without logging them, so the witness that still lacks one may be the only one that will report it.
-    pub(super) fn can_escape_unlogged(&self, partition: Partition, witnesses: &BTreeSet<NodeId>) -> bool {
-        let layout = &*self.view.layout;
-        let all = self.live_replicas(layout, partition).filter(|replica| witnesses.contains(replica)).count();
-        self.can_escape_from(all, layout, partition, witnesses)
-    }
-
-    fn can_escape_from(
-        &self,
-        min_gatherers: usize,
-        layout: &Layout,
-        partition: Partition,
-        witnesses: &BTreeSet<NodeId>,
-    ) -> bool {
         let Quorums { n, w, has_local_writes, .. } = Quorums::of(layout);
         let half = usize::from(n.div_ceil(2));
         let witnesses =
@@ -55,7 +37,7 @@ impl Coverage<'_> {
         let mut uncovered = self.holders(layout, partition);
         uncovered.retain(|&holder| {
             let gatherers = witnesses.iter().filter(|witness| self.has_gathered(**witness, (partition, holder)));
-            !self.has_data(layout, holder) || gatherers.count() < half.max(min_gatherers)
+            !self.has_data(layout, holder) || gatherers.count() < half
         });
         let can_form = |quorum: usize, counts: &dyn Fn(NodeId) -> bool| {
             let nodes = uncovered.iter().filter(|node| counts(**node));
@@ -177,21 +159,6 @@ mod tests {
         assert!(!has_gap(&[""; 3], (3, 2), &[], false));
         assert!(has_gap(&[""; 3], (3, 1), &[], false));
         assert!(has_gap(&[""; 4], (3, 2), &[], false));
-    }
-
-    #[test]
-    fn unlogged_copy_can_hide_a_write_until_every_witness_has_gathered() {
-        let (view, partition) = (view_of(&[""; 4], (3, 2)), Partition(0));
-        let all = Vec::from_iter((0..4).map(NodeId));
-        let report = Gathered { fallbacks: all.clone(), replicas: Vec::new(), copies: 0 };
-        let witnesses = all.into_iter().collect();
-        for gatherers in [2, 3] {
-            let replicas = view.layout.replicas(partition).take(gatherers);
-            let reports = replicas.map(|node| ((node, CoreId(0)), report.clone())).collect();
-            let coverage = Coverage { view: &view, reports: &reports, known_holders: &Holders::new() };
-            assert!(!coverage.can_escape(&view.layout, partition, &witnesses));
-            assert_eq!(coverage.can_escape_unlogged(partition, &witnesses), gatherers < 3);
-        }
     }
 
     #[test]

@@ -39,6 +39,8 @@ pub struct Ingest {
     pub queued: Vec<(Key, Deletion, u64)>,
     /// The operations that the versions replaced.
     pub replaced: Vec<(Key, Replacement)>,
+    /// Whether the keys move to a new replica, as opposed to one that has lost them.
+    pub is_transfer: bool,
 }
 
 /// Builds an [`Ingest`] from keys in storage order.
@@ -156,6 +158,6 @@ impl IngestBuilder {
         }
         run.entries.shrink_to_fit();
         run.index.shrink_to_fit();
-        Some(Ingest { run: Arc::new(run), tree, max_set_bytes, queued, replaced })
+        Some(Ingest { run: Arc::new(run), tree, max_set_bytes, queued, replaced, is_transfer: false })
     }
 }

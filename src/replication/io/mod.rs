@@ -404,7 +404,11 @@ impl Mutation {
 impl Append {
     /// Returns whether the record only moves its key between nodes, and so is no change.
     pub fn is_transfer(&self) -> bool {
-        matches!(self.mutation, Mutation::Merge { is_transfer: true, .. } | Mutation::Remove { is_transfer: true, .. })
+        match &self.mutation {
+            Mutation::Merge { is_transfer, .. } | Mutation::Remove { is_transfer, .. } => *is_transfer,
+            Mutation::Ingest(ingest) => ingest.is_transfer,
+            _ => false,
+        }
     }
 
     /// Returns the partition that the record changes.

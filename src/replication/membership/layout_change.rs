@@ -17,6 +17,7 @@ use super::io::MembershipEvent;
 use super::local_table::LocalTable;
 use super::member_table::{CompletedStep, MemberRecord, MemberState, Progress};
 use super::timers::Env;
+use crate::ids::ClusterVersion;
 use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 
 /// The current layout and, during a change, the pending one.
@@ -75,7 +76,8 @@ impl LayoutTracker {
         let step = match completed {
             CompletedStep::None | CompletedStep::Write => ChangeStep::Write,
             CompletedStep::Transfer | CompletedStep::Ready => ChangeStep::Transfer,
-            CompletedStep::Read | CompletedStep::Switched | CompletedStep::Cleanup => ChangeStep::Read,
+            CompletedStep::Read => ChangeStep::Read,
+            CompletedStep::Gather | CompletedStep::Switched | CompletedStep::Cleanup => ChangeStep::Gather,
         };
         LayoutTracker {
             cancel_vote: if layouts.pending_id() == Some(progress.layout_id) { progress.cancel_vote } else { None },
@@ -139,6 +141,7 @@ impl LayoutTracker {
             ChangeStep::Write => CompletedStep::Write,
             ChangeStep::Transfer => CompletedStep::Transfer,
             ChangeStep::Read => CompletedStep::Read,
+            ChangeStep::Gather => CompletedStep::Gather,
         };
         self.on_core_done(table, core, completed);
     }
@@ -209,7 +212,9 @@ impl LayoutTracker {
                 ChangeStep::Transfer
             }
             Some(CompletedStep::Ready) => ChangeStep::Read,
-            Some(CompletedStep::Read | CompletedStep::Switched | CompletedStep::Cleanup) | None => {
+            Some(CompletedStep::Read) if table.version() >= ClusterVersion::FIFTH => ChangeStep::Gather,
+            Some(CompletedStep::Read | CompletedStep::Gather | CompletedStep::Switched | CompletedStep::Cleanup)
+            | None => {
                 return self.accept(Layouts { current: pending, pending: None }, CompletedStep::Switched);
             }
         };

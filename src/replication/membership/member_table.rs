@@ -60,6 +60,8 @@ pub enum CompletedStep {
     Ready,
     /// The member reads from the replicas of the pending layout.
     Read,
+    /// The member has the writes that the other participants held of its partitions that have moved.
+    Gather,
     /// The change is complete: the member uses only this layout.
     Switched,
     /// The member stores nothing of the partitions that it does not [hold](crate::ring::Layout::holders) in this
@@ -495,6 +497,7 @@ mod tests {
             CompletedStep::Write,
             CompletedStep::Transfer,
             CompletedStep::Read,
+            CompletedStep::Gather,
             CompletedStep::Switched,
             CompletedStep::Cleanup,
         ]);

@@ -72,7 +72,7 @@ impl ViewPublisher {
         let version = state.table.version();
         let active = state.layouts.active();
         let read_layout = match &active.pending {
-            Some(pending) if state.layouts.step() == ChangeStep::Read => pending,
+            Some(pending) if state.layouts.step() >= ChangeStep::Read => pending,
             _ => &active.current,
         };
         let is_same_step = previous.is_some_and(|view| reflects_active_step(view, &state.layouts));

@@ -41,7 +41,6 @@ use streaming::cleanup::Cleanup;
 use streaming::transfer::Transfers;
 
 use super::io::Effect;
-use super::limits::SESSION_BACKOFF;
 use super::merkle::MerkleTrees;
 use super::peer::{PeerResult, Rejection, RpcError};
 use super::state::ShardState;
@@ -98,11 +97,13 @@ impl Repair {
 
     /// Adds the gauges of anti-entropy, transfers and cleanup to `stats`.
     pub(crate) fn add_stats(&self, stats: Stats) -> Stats {
+        // Gathering moves hardly any data, so it does not count as a transfer.
+        let count = |transfers: u64| if self.transfers.is_gathering() { 0 } else { transfers };
         Stats {
             unowned_partitions: self.cleanup.partitions_with_data() as u64,
             handoff_since: self.cleanup.unowned_since(),
-            transfers: self.transfers.total,
-            transfers_left: self.transfers.remaining.len() as u64,
+            transfers: count(self.transfers.total),
+            transfers_left: count(self.transfers.remaining.len() as u64),
             ..self.anti_entropy.add_stats(stats)
         }
     }
@@ -214,15 +215,16 @@ impl Repair {
         let (partition, peer) = session.peer_replica();
         if let Err(reason) = result {
             self.on_failure(state, (partition, peer), &reason);
+            if session.kind == SessionKind::Transfer {
+                self.transfers.on_failed((partition, peer), &reason, state.now.instant);
+            }
             state.effects.push(Effect::Event(Event::SessionFailed { kind: session.kind, partition, reason }));
         } else if matches!(session.kind, SessionKind::Transfer | SessionKind::Repair) {
             state.missing.on_copied(partition, peer);
         }
         match session.kind {
             SessionKind::Transfer if succeeded => self.transfers.on_copied((partition, peer)),
-            SessionKind::Transfer => {
-                self.transfers.retry_at((partition, peer), state.now.instant + SESSION_BACKOFF.min)
-            }
+            SessionKind::Transfer => {}
             SessionKind::Repair => {
                 self.anti_entropy.on_session_ended(state, (partition, peer), succeeded, session.has_copied)
             }

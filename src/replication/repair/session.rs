@@ -197,7 +197,7 @@ impl Session {
 
     /// Whether the session fills a replica that does not serve reads yet, and so probably lacks most keys.
     fn is_filling(&self, state: &ShardState) -> bool {
-        self.kind != SessionKind::Cleanup && !state.is_readable_replica(self.partition)
+        self.kind != SessionKind::Cleanup && (state.is_gaining(self.partition) || state.is_missing(self.partition))
     }
 
     fn send(&self, state: &mut ShardState, request: PeerRequest) {
@@ -210,7 +210,7 @@ impl Session {
             (Stage::CompareLeaves(local), response) => {
                 let remote = peer_digests(self.peer(), response, local)?;
                 // Most leaves of a fallback are empty, and have nothing to pull.
-                let is_wanted = |leaf: &LeafIndex| self.kind != SessionKind::Gather || remote[usize::from(leaf.0)] != 0;
+                let is_wanted = |leaf: &LeafIndex| self.kind == SessionKind::Repair || remote[usize::from(leaf.0)] != 0;
                 let leaves: LeafSet =
                     differing_leaves(local, &remote).map(|(leaf, _)| leaf).filter(is_wanted).collect();
                 self.leaves = Some(leaves);

@@ -37,8 +37,8 @@ impl LayoutChangeProgress {
         }
     }
 
-    /// Reports the step once it is complete: all earlier writes are durable or, for the transfer step, all gained
-    /// partitions have been streamed. The report is repeated, since it may get lost.
+    /// Reports the step once it is complete: all earlier writes are durable or, for the steps that copy, all
+    /// sources have been copied. The report is repeated, since it may get lost.
     pub(crate) fn report(&mut self, state: &mut ShardState, has_transferred_all: bool) {
         let Some(current) = &mut self.0 else { return };
         if state.now.instant < current.next_report_at {
@@ -48,6 +48,8 @@ impl LayoutChangeProgress {
             // After a WAL failure, no write is in flight.
             ChangeStep::Write | ChangeStep::Read => state.wal_failed || state.is_durable(current.last_lsn_before),
             ChangeStep::Transfer => has_transferred_all,
+            // A change must be able to relieve a node whose disk is full.
+            ChangeStep::Gather => has_transferred_all || state.wal_failed,
         };
         if is_complete {
             state.effects.push(Effect::StepCompleted { layout: current.layout, step: current.step });

@@ -256,7 +256,7 @@ impl ShardState {
         pulled: &Arc<VersionSet>,
         newest: KeyVersions,
     ) -> (KeyVersions, Lsn) {
-        let is_first_copy = newest.is_none() && !self.is_readable_replica(self.ring.partition(key));
+        let is_first_copy = newest.is_none() && self.is_gaining(self.ring.partition(key));
         self.merge_as(key, pulled, newest, is_first_copy)
     }
 
@@ -463,7 +463,8 @@ impl ShardState {
     }
 
     /// Appends keys that this shard does not have and that are not busy, in one record.
-    pub(crate) fn append_ingest(&mut self, ingest: Ingest) -> Lsn {
+    pub(crate) fn append_ingest(&mut self, mut ingest: Ingest) -> Lsn {
+        ingest.is_transfer = self.is_gaining(ingest.run.partition());
         for (key, replacement) in &ingest.replaced {
             self.record_replaced(key, &[*replacement]);
         }

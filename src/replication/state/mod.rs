@@ -300,6 +300,12 @@ impl ShardState {
         self.is_replica(partition) && self.has_data && !self.is_missing(partition)
     }
 
+    /// Returns whether a partition is moving to this node: reads have not used its copy, and do not yet.
+    pub(crate) fn is_gaining(&self, partition: Partition) -> bool {
+        let is_former_replica = || self.view.reads_use_newest() && self.view.serves_reads(partition);
+        !((self.is_replica(partition) && self.has_data) || is_former_replica())
+    }
+
     /// Returns whether the local replica of a partition was lost to corruption, so that reads skip it.
     pub(crate) fn is_missing(&self, partition: Partition) -> bool {
         self.missing.contains(partition)

@@ -26,13 +26,11 @@ impl CommitKeys {
     pub fn of_appends(log: LogId, appends: &[Append], time: WallTime) -> CommitKeys {
         let mut keys = Vec::with_capacity(appends.iter().map(|append| 2 + append.key.as_bytes().len()).sum());
         for Append { key, mutation, .. } in appends.iter().filter(|append| !append.is_transfer()) {
-            let is_change = match mutation {
-                Mutation::Merge { .. } => true,
-                Mutation::Remove { leaf_delta, .. } => may_be_expiry(*leaf_delta),
-                _ => false,
-            };
-            if is_change {
-                put_key(&mut keys, key.as_bytes());
+            match mutation {
+                Mutation::Merge { .. } => put_key(&mut keys, key.as_bytes()),
+                Mutation::Remove { leaf_delta, .. } if may_be_expiry(*leaf_delta) => put_key(&mut keys, key.as_bytes()),
+                Mutation::Ingest(ingest) => ingest.run.entries().iter().for_each(|entry| put_key(&mut keys, entry.key)),
+                _ => {}
             }
         }
         CommitKeys { log, through: appends.last().map_or(Lsn(0), |last| last.lsn), time, keys }
@@ -45,6 +43,9 @@ impl CommitKeys {
             _ if record.raw.is_transfer() => {}
             Ok(Record::Versions { key, .. }) => put_key(&mut keys, key.as_bytes()),
             Ok(Record::Drop { key, leaf_delta }) if may_be_expiry(leaf_delta) => put_key(&mut keys, key.as_bytes()),
+            Ok(Record::Ingest { entries, .. }) => {
+                entries.iter().for_each(|(key, _)| put_key(&mut keys, key.as_bytes()))
+            }
             _ => {}
         }
         CommitKeys { log, through: record.raw.lsn, time, keys }

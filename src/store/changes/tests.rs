@@ -1,12 +1,14 @@
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use proptest::prelude::*;
 use sloop_replication::ids::Lsn;
+use sloop_replication::io::Mutation;
 use sloop_wire::types::CoreId;
 
 use super::*;
-use crate::fixtures::log_id;
+use crate::fixtures::{TestShard, key, log_id, with_value};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -46,6 +48,18 @@ fn read(log: &mut Log, position: &mut LogPosition, prefix: &'static str) -> (Vec
 
 fn found(keys: &[&str], is_lost: bool) -> (Vec<String>, bool) {
     (keys.iter().map(ToString::to_string).collect(), is_lost)
+}
+
+#[test]
+fn ingested_keys_are_logged_unless_they_move() {
+    for (is_transfer, logged) in [(false, &["a"][..]), (true, &[])] {
+        let mut append = TestShard::new().ingest(&[key("a")], &with_value(b"v"));
+        let Mutation::Ingest(ingest) = &mut append.mutation else { panic!("not an ingest") };
+        Arc::get_mut(ingest).unwrap().is_transfer = is_transfer;
+        let mut log = first_boot();
+        log.append(&CommitKeys::of_appends(log_id(1), &[append], WallTime(1)));
+        assert_eq!(read(&mut log, &mut LogPosition::default(), ""), found(logged, false));
+    }
 }
 
 #[test]

@@ -211,7 +211,7 @@ impl RawRecord {
 
     /// Returns the number of keys that the record changes, which is 1 except for a transferred page.
     pub fn keys(&self) -> usize {
-        if self.kind == INGEST
+        if self.kind & !TRANSFER == INGEST
             && let Ok(Record::Ingest { entries, .. }) = self.decode()
         {
             return entries.len();

@@ -55,7 +55,9 @@ struct Dump {
 enum Stage {
     /// The consumer runs along with the other clients, and sometimes pauses, crashes or starts over.
     Following,
-    /// It reads until a complete page is empty.
+    /// It asks to catch up, as soon as it has read its page.
+    Asking,
+    /// It reads until it has caught up, and a complete page is empty.
     CatchingUp,
     /// It reads these keys once more, to compare them with its copy.
     Auditing(Vec<Key>),
@@ -91,7 +93,7 @@ impl Consumer {
 
     /// Makes the consumer read all changes of a quiescent cluster, and then compare its copy with the data.
     pub(super) fn catch_up(&mut self, env: &mut Env) {
-        self.stage = Stage::CatchingUp;
+        self.stage = Stage::Asking;
         self.asked = None;
         self.dump.take_if(|_| self.sent_at.is_none());
         self.wake(env);
@@ -112,6 +114,10 @@ impl Consumer {
         let serving = env.serving();
         if serving.is_empty() {
             return self.schedule(RECONNECT_DELAY, env);
+        }
+        if self.stage == Stage::Asking && self.page.is_none() {
+            self.stage = Stage::CatchingUp;
+            self.asked = Some((env.now, false));
         }
         let options = RequestOptions { timeout_ms: TIMEOUT_MS, ..RequestOptions::default() };
         let changes = |cursor: &String| ListChanges { prefix: Bytes::new(), cursor: cursor.clone(), options };
@@ -157,7 +163,8 @@ impl Consumer {
                     *is_answered = true;
                 }
                 observe(env, FeedEvent::Page { page: &page, from: &self.cursor });
-                if page.keys.is_empty() && page.is_complete() && self.stage == Stage::CatchingUp {
+                if page.keys.is_empty() && page.is_complete() && self.stage == Stage::CatchingUp && self.asked.is_none()
+                {
                     observe(env, FeedEvent::Complete { requested_at: sent_at });
                     observe(env, FeedEvent::CaughtUp { requested_at: sent_at });
                     self.cursor = page.cursor;

@@ -361,7 +361,7 @@ impl Coverage {
         self.hit(match step {
             ChangeStep::Write => CoveragePoint::StepWrite,
             ChangeStep::Transfer => CoveragePoint::StepTransfer,
-            ChangeStep::Read => CoveragePoint::StepRead,
+            ChangeStep::Read | ChangeStep::Gather => CoveragePoint::StepRead,
         });
     }
 

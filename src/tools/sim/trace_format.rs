@@ -260,6 +260,7 @@ pub(super) fn membership_event(event: &MembershipEvent) -> String {
                 CompletedStep::Transfer => "has transferred the data of",
                 CompletedStep::Ready => "is ready to read from",
                 CompletedStep::Read => "reads from",
+                CompletedStep::Gather => "has gathered the writes of",
                 CompletedStep::Switched => "uses only",
                 CompletedStep::Cleanup => "has cleaned up for",
             };

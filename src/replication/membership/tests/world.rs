@@ -525,10 +525,11 @@ impl World {
             ChangeStep::Write => CompletedStep::None,
             ChangeStep::Transfer => CompletedStep::Write,
             ChangeStep::Read => CompletedStep::Ready,
+            ChangeStep::Gather => CompletedStep::Read,
         };
         assert_eq!(
             view.layout.id(),
-            if change.step == ChangeStep::Read { &change.pending } else { &change.current }.id()
+            if change.step >= ChangeStep::Read { &change.pending } else { &change.current }.id()
         );
         for node in self.participants(index, change) {
             let completed = self.persisted_step(node, change);

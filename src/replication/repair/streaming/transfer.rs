@@ -4,6 +4,8 @@
 //! There is one repair session per partition and source, which starts once all members are known to write to both
 //! layouts. The nearest source sends the data, which is [ingested in bulk](crate::io::ingest), and the others send what
 //! it lacked. Progress is not persisted: after a restart, the Merkle trees show what has already arrived.
+//!
+//! The [last step](ChangeStep::Gather) of a change copies in the same way, from more sources.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -14,8 +16,10 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::timeouts::PEER_REQUEST_TIMEOUT;
 use sloop_wire::types::{Instant, NodeId};
 
+use crate::io::event::FailureReason;
+use crate::limits::SESSION_BACKOFF;
 use crate::merkle::MerkleTrees;
-use crate::peer::{PeerResult, TreeLevel};
+use crate::peer::{PeerResult, Rejection, TreeLevel};
 use crate::repair::PeerReplica;
 use crate::repair::comparison::{compare_request, local_digests, peer_digests};
 use crate::ring::{ChangeStep, LayoutChange};
@@ -26,8 +30,8 @@ use crate::state::verdict::Verdict;
 /// The incoming transfers of one layout change.
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
-    /// The pending layout, or `None` outside of the transfer step.
-    layout: Option<LayoutId>,
+    /// The pending layout and the step, or `None` outside of the steps that copy.
+    step: Option<(LayoutId, ChangeStep)>,
     /// Number of transfers, including those that are complete.
     pub(crate) total: u64,
     /// The sources that have not been copied yet, and the earliest time of the next attempt.
@@ -52,18 +56,18 @@ struct TransferCheck {
 impl Transfers {
     /// Finds the partitions to copy, and their sources.
     pub(crate) fn on_view(&mut self, state: &ShardState) {
-        let Some(change) = state.view.change.as_ref().filter(|change| change.step == ChangeStep::Transfer) else {
+        let Some(change) = state.view.change.as_ref().filter(|change| copies(change.step)) else {
             *self = Transfers::default();
             return;
         };
         let sources: BTreeSet<_> = state.partitions().flat_map(|partition| sources(state, change, partition)).collect();
-        let layout = Some(change.pending.id());
-        if self.layout == layout {
+        let step = Some((change.pending.id(), change.step));
+        if self.step == step {
             // Stop waiting for sources that have been removed since.
             self.remaining.retain(|source, _| sources.contains(source));
             return;
         }
-        *self = Transfers { layout, total: sources.len() as u64, ..Transfers::default() };
+        *self = Transfers { step, total: sources.len() as u64, ..Transfers::default() };
         for source in sources {
             // The session waits until the root comparison has completed or timed out.
             self.remaining.insert(source, state.now.instant + PEER_REQUEST_TIMEOUT);
@@ -76,7 +80,7 @@ impl Transfers {
     /// Compares the roots with each source core in one request. Partitions that are empty, or were copied before a
     /// restart, then need no session.
     pub(crate) fn on_tick(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
-        let Some(layout) = self.layout else { return };
+        let Some((layout, _)) = self.step else { return };
         for ((node, _), partitions) in std::mem::take(&mut self.awaiting_root_check) {
             let partitions: Arc<[Partition]> = partitions.into();
             let local_roots = local_digests(trees, &partitions, TreeLevel::Root);
@@ -86,17 +90,17 @@ impl Transfers {
         }
     }
 
-    /// Completes the transfers whose roots are equal, and schedules sessions for the others, or for all of them if the
-    /// comparison failed.
+    /// Completes the transfers whose sources are empty or equal, and schedules sessions for the others, or for all of
+    /// them if the comparison failed.
     pub(crate) fn on_checked(&mut self, now: Instant, layout: LayoutId, first: PeerReplica, response: PeerResult) {
-        if self.layout != Some(layout) {
+        if self.step.is_none_or(|(pending, _)| pending != layout) {
             return;
         }
         let Some(check) = self.root_checks.remove(&first) else { return };
         let (_, node) = first;
         let remote_roots = peer_digests(node, response, &check.local_roots).unwrap_or_default();
         for (i, partition) in check.partitions.iter().enumerate() {
-            if remote_roots.get(i) == Some(&check.local_roots[i]) {
+            if remote_roots.get(i).is_some_and(|root| [0, check.local_roots[i]].contains(root)) {
                 self.remaining.remove(&(*partition, node));
             } else {
                 self.source_roots.extend(remote_roots.get(i).map(|root| ((*partition, node), *root)));
@@ -136,7 +140,20 @@ impl Transfers {
         })
     }
 
-    pub(crate) fn retry_at(&mut self, source: PeerReplica, time: Instant) {
+    /// Schedules another attempt after a session has failed. Gathering does without a source that has lost its copy: if
+    /// that is a former replica, nothing restores it.
+    pub(crate) fn on_failed(&mut self, source: PeerReplica, reason: &FailureReason, now: Instant) {
+        if self.is_gathering() && matches!(reason, FailureReason::Rejected(_, Rejection::Restoring)) {
+            self.remaining.remove(&source);
+        }
+        self.retry_at(source, now + SESSION_BACKOFF.min);
+    }
+
+    pub(crate) fn is_gathering(&self) -> bool {
+        matches!(self.step, Some((_, ChangeStep::Gather)))
+    }
+
+    fn retry_at(&mut self, source: PeerReplica, time: Instant) {
         self.remaining.entry(source).and_modify(|not_before| *not_before = time);
     }
 
@@ -145,11 +162,15 @@ impl Transfers {
     /// A source that cannot read its replica is waited for, because the error may pass.
     pub(crate) fn is_complete(&self, state: &ShardState) -> bool {
         let Some(change) = &state.view.change else { return true };
-        if self.layout != Some(change.pending.id()) {
+        if self.step != Some((change.pending.id(), change.step)) {
             return change.step == ChangeStep::Read;
         }
         self.remaining.is_empty()
     }
+}
+
+fn copies(step: ChangeStep) -> bool {
+    matches!(step, ChangeStep::Transfer | ChangeStep::Gather)
 }
 
 /// Returns the range of all possible sources of a partition.
@@ -157,18 +178,18 @@ fn sources_of(partition: Partition) -> RangeInclusive<PeerReplica> {
     (partition, NodeId(0))..=(partition, NodeId(u64::MAX))
 }
 
-/// Returns the replicas that this node must copy a partition from.
+/// Returns the nodes that this node must copy a partition from.
 ///
 /// A replica that has lost its disk is still a source, for the writes that it has accepted since.
 fn sources(state: &ShardState, change: &LayoutChange, partition: Partition) -> Vec<PeerReplica> {
-    if !state.must_transfer(partition) {
-        return Vec::new();
-    }
     let view = &state.view;
-    change
-        .current
-        .replicas(partition)
-        .filter(|node| *node != view.me && view.member(*node).is_some_and(|member| !member.is_removed))
-        .map(|node| (partition, node))
-        .collect()
+    let others = view.members.iter().filter(|member| !member.is_removed && member.node != view.me);
+    let others = others.map(|member| (partition, member.node));
+    if state.must_transfer(partition) {
+        others.filter(|(_, node)| change.current.is_replica(*node, partition)).collect()
+    } else if change.step == ChangeStep::Gather && view.serves_reads(partition) && change.moves(partition) {
+        others.filter(|(_, node)| change.current.contains(*node) || change.pending.contains(*node)).collect()
+    } else {
+        Vec::new()
+    }
 }

@@ -99,8 +99,6 @@ pub(crate) enum FeedEvent<'a> {
     Expired,
     /// A node reports that its log lacks keys. `has_fault` says whether a fault or the retention explains that.
     LogLost { node: NodeIndex, has_fault: bool },
-    /// A node stores a key in bulk, without logging it.
-    Ingested { node: NodeIndex, key: &'a Key },
 }
 
 impl Observation<'_> {

@@ -1,8 +1,7 @@
 //! Catching up. A consumer that has been told that it has caught up, and a dump that has passed a barrier, reflect
 //! every write that was acknowledged with the default W or more before they asked. That includes sloppy writes.
 //!
-//! The guarantees have two exceptions, both for a write that has not reached half of its replicas: one of its copies is
-//! destroyed, or a new replica copies it without logging it.
+//! The guarantees have one exception: a sloppy write of which a copy is destroyed.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +18,6 @@ use super::{
     Call, CheckResult, Coverage, CoveragePoint, Instant, Invariant, Model, NodeModel, Observation, fail_on_key,
 };
 use crate::checker::observation::FeedEvent;
-use crate::event::NodeIndex;
 
 #[derive(Default)]
 pub(super) struct CatchUp {
@@ -27,8 +25,6 @@ pub(super) struct CatchUp {
     created_at: BTreeMap<Dot, Instant>,
     /// The values that neither expire nor have been replaced, whose keys a listing must therefore have.
     lasting: BTreeMap<Key, BTreeSet<Dot>>,
-    /// The versions that fewer than half of the replicas had when a new replica copied their key.
-    moved_early: BTreeSet<Dot>,
     /// The consumer's last get of each key and when it started. The result is `None` if the key was unreadable.
     copy: BTreeMap<Key, (Instant, Option<ReadResult>)>,
     /// The writes that the last get of each key could lack, because garbage collection was hiding the key.
@@ -110,13 +106,6 @@ impl CatchUp {
                 self.hidden.insert(key.clone(), hidden);
                 self.copy.insert(key.clone(), (started_at, found.cloned()));
             }
-            FeedEvent::Ingested { node, key } => {
-                let Some((view, key_model)) = model.nodes[node].view.as_ref().zip(model.keys.get(key)) else {
-                    return Ok(());
-                };
-                let is_early = |dot: &&Dot| !has_half(model, &view.layout, key, **dot, Some(node));
-                self.moved_early.extend(key_model.dots.iter().filter(is_early));
-            }
             FeedEvent::Proven { asked_at } => {
                 for key in model.keys.keys() {
                     self.check_copy(model, key, asked_at)?;
@@ -127,7 +116,7 @@ impl CatchUp {
                 let Some(view) = &model.nodes[node].view else { return Ok(()) };
                 for key in model.keys.keys() {
                     for dot in self.required_writes(model, key, asked_at) {
-                        if !has_half(model, &view.layout, key, dot, None) {
+                        if !has_half(model, &view.layout, key, dot) {
                             return fail_on_key(key, format!("after a barrier, most replicas lack {dot}"));
                         }
                     }
@@ -161,7 +150,7 @@ impl CatchUp {
                 return fail_on_key(key, format!("a consumer that has caught up misses revision {revision}"));
             }
         }
-        for dot in required.into_iter().filter(|dot| !self.moved_early.contains(dot)) {
+        for dot in required {
             let is_reflected = match found {
                 Some(found) => covers(model, key, found, dot) || self.hidden[key].contains(&dot),
                 // The listing has omitted the key, which is right if it had no value.
@@ -201,10 +190,10 @@ impl CatchUp {
     }
 }
 
-/// Returns whether half of a key's replicas have stored a version, not counting `except`.
-fn has_half(model: &Model, layout: &Layout, key: &Key, dot: Dot, except: Option<NodeIndex>) -> bool {
+/// Returns whether half of a key's replicas have stored a version.
+fn has_half(model: &Model, layout: &Layout, key: &Key, dot: Dot) -> bool {
     let replicas = layout.replicas(model.ring.partition(key)).filter_map(|id| model.index_of(id));
-    let copies = replicas.filter(|index| Some(*index) != except && model.nodes[*index].has_seen(key, dot));
+    let copies = replicas.filter(|index| model.nodes[*index].has_seen(key, dot));
     copies.count() >= layout.replica_count().div_ceil(2)
 }
 

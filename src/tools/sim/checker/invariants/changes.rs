@@ -2,7 +2,8 @@
 //!
 //! 1. After a complete page, the copy reflects every earlier full write, unless a log was lost meanwhile.
 //! 2. In a quiescent cluster, the copy equals the data, unless a majority of a key's replicas has left or lost its log.
-//! 3. A cursor expires only if a majority of N logs was lost, and a key that has not changed is not reported again.
+//! 3. A cursor expires only if a majority of N logs was lost, and a key is reported again only if it has changed or
+//!    was lost.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,20 +63,15 @@ struct Losses {
     logs: BTreeMap<NodeId, Instant>,
     /// Number of logs that a new cursor has skipped.
     skipped: usize,
-    /// The nodes that have received each key without logging it.
-    ingested: BTreeMap<Key, BTreeMap<NodeId, Instant>>,
     /// The lowest number of replicas in any layout.
     replicas: Option<u8>,
 }
 
 impl Losses {
-    /// Returns whether the lost logs, together with the replicas that have not logged `key`, can be a majority.
-    /// Only events after `since` count.
-    fn has_majority(&self, key: Option<&Key>, since: Instant) -> bool {
-        let ingested = key.and_then(|key| self.ingested.get(key)).into_iter().flatten();
-        let events = self.logs.iter().chain(ingested).filter(|(_, time)| **time >= since);
-        let nodes: BTreeSet<_> = events.map(|(node, _)| node).collect();
-        nodes.len() + self.skipped > usize::from(self.replicas.unwrap_or(1) / 2)
+    /// Returns whether the logs that were lost after `since` can be a majority.
+    fn has_majority(&self, since: Instant) -> bool {
+        let lost = self.logs.values().filter(|time| **time >= since).count();
+        lost + self.skipped > usize::from(self.replicas.unwrap_or(1) / 2)
     }
 }
 
@@ -118,7 +114,9 @@ impl Changes {
         let may_expire = model.nodes[node].data.get(&append.key).is_some_and(|stored| {
             stored.has_expiring_fields() || stored.as_slice().iter().any(|version| version.expires_at().is_some())
         });
-        if is_new || may_expire {
+        let stored = &model.nodes[node];
+        let is_restored = stored.lost_data_at > Instant(0) && !stored.data.contains_key(&append.key);
+        if is_new || may_expire || is_restored {
             self.unsynced.insert((node, append.key.clone()), append.lsn);
             if let Some(changed) = &mut self.changed {
                 changed.insert(append.key.clone());
@@ -170,7 +168,7 @@ impl Changes {
                 }
             }
             FeedEvent::Audited { key, found: Some(found) } => return self.check_copy(model, key, found),
-            FeedEvent::Expired if !self.losses.has_majority(None, Instant(0)) => {
+            FeedEvent::Expired if !self.losses.has_majority(Instant(0)) => {
                 return fail(format!("a cursor has expired, although only {:?} have lost logs", self.losses.logs));
             }
             FeedEvent::Audited { found: None, .. } | FeedEvent::Expired => {}
@@ -179,9 +177,6 @@ impl Changes {
             FeedEvent::LogLost { node, has_fault: true } => {
                 self.on_loss(now, model.nodes[node].id);
                 self.changed = None;
-            }
-            FeedEvent::Ingested { node, key } => {
-                self.losses.ingested.entry(key.clone()).or_default().insert(model.nodes[node].id, now);
             }
         }
         Ok(())
@@ -237,7 +232,7 @@ impl Changes {
         let copied = self.copy.get(key);
         if copied.is_some_and(|copied| copied.found.is_none())
             || self.stored_at.get(key) >= Some(&self.caught_up_at)
-            || self.earlier_losses.has_majority(Some(key), self.started_at)
+            || self.earlier_losses.has_majority(self.started_at)
         {
             return Ok(());
         }

@@ -19,7 +19,6 @@ use sloop_replication::io::ingest::Run;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Append, Effect, Effects, Input, LoadMode, Mutation, Scan, SenderState};
 use sloop_replication::limits::LATENCY_OBJECTIVE;
-use sloop_replication::merkle::KeyContent;
 use sloop_replication::peer::{PeerRequest, PeerResponse, Rejection, RpcError};
 use sloop_replication::ring::ChangeStep;
 use sloop_replication::shard::Shard;
@@ -492,17 +491,7 @@ impl SimWorker {
             Effect::Lags(lags) => self.notify_members(MembersEvent::Lags(self.addr.core, lags), env),
             Effect::Append(append) => {
                 self.record_time(env);
-                let is_ingest = match append.mutation {
-                    Mutation::Merge { is_transfer, leaf_delta, .. } => {
-                        is_transfer && leaf_delta.before == KeyContent::Absent
-                    }
-                    _ => matches!(append.mutation, Mutation::Ingest(_)),
-                };
                 for append in split_by_key(&append) {
-                    if is_ingest {
-                        let event = FeedEvent::Ingested { node: self.addr.node, key: &append.key };
-                        env.checker.observe(env.now, &Observation::Feed(event));
-                    }
                     env.checker.on_append(env.now, self.addr.node, self.driver.shard.view(), &append);
                     self.unsynced.push_back(append);
                 }

@@ -90,6 +90,25 @@ fn transfer_includes_a_replica_that_lost_data() {
     );
 }
 
+/// The replicas that lack the write log it, so that a consumer that has read the key from them is told again.
+#[test]
+fn change_ends_only_once_the_old_replicas_have_a_sloppy_write() {
+    check(
+        "cluster nodes=4 hints=off
+         > cut replica1 from replica2 replica3
+         > put k 1 at replica1 -> written
+         > cut spare1 from replica2 replica3
+         > admin leave replica2 at replica1
+         > admin commit at replica1
+         > stored k at replica2 -> nothing
+         > heal
+         > wait until replica2 is at gather
+         > pause the membership of replica2
+         > wait 2s
+         > stored k at replica2 -> 1",
+    );
+}
+
 /// Starts a transfer of `k` to new1, and stops while new1 is still writing the ingested page to its WAL.
 const UNSYNCED_TRANSFER: &str = "cluster nodes=3
      > put k 1 at replica1

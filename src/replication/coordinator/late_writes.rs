@@ -23,7 +23,8 @@ impl LateWrites {
         self.0.len()
     }
 
-    /// Stores a hint for a write that has an RPC in flight. A hint that also stands for earlier writes is not held.
+    /// Stores a hint for a write that has an RPC in flight. A hint that also stands for earlier writes is not held,
+    /// and neither is a counted one, which promises the target all versions that this node has.
     pub(super) fn store_hint(
         &mut self,
         state: &mut ShardState,
@@ -31,9 +32,9 @@ impl LateWrites {
         key: &Key,
         counted: bool,
     ) {
-        let is_new = !state.hints.contains(target, key);
+        let may_hold = !counted && !state.hints.contains(target, key);
         if let Some(lsn) = state.store_hint(target, key.clone(), counted)
-            && is_new
+            && may_hold
         {
             let held = HintDelivery { target, key: key.clone(), lsn };
             state.hints.hold(&held);

@@ -138,7 +138,9 @@ impl Checker {
         {
             self.violation.get_or_insert(Violation { invariant: "reply", message, key, at: now });
         }
-        if !outcome.is_some_and(is_superseded) {
+        if outcome.is_some_and(is_superseded) {
+            self.observe(now, &Observation::Superseded { call: &call });
+        } else {
             self.observe(now, &Observation::Received { call: &call, outcome });
             self.model.on_received(now, &call, outcome);
         }

@@ -42,6 +42,8 @@ pub(crate) enum Observation<'a> {
     Replied { call: &'a Call, outcome: &'a Outcome },
     /// A client gets a reply. The outcome is `None` if the connection ended or the client gave up.
     Received { call: &'a Call, outcome: Option<&'a Outcome> },
+    /// A client learns that its write was applied, and has since been replaced.
+    Superseded { call: &'a Call },
     /// A node sends a request to a peer.
     PeerRequest { node: NodeIndex, to: NodeId, request: &'a PeerRequest },
     /// A node responds to a peer request.
@@ -108,6 +110,7 @@ impl Observation<'_> {
             Observation::Appended { append, .. } | Observation::Durable { append, .. } => Some(&append.key),
             Observation::Arrived { call, .. }
             | Observation::Replied { call, .. }
+            | Observation::Superseded { call }
             | Observation::Received { call, .. } => call.request.key(),
             Observation::Chosen { key, .. } => Some(key),
             Observation::Voted { vote, .. } => Some(&vote.key),

@@ -37,6 +37,10 @@ impl Invariant for Unstored {
                 }
                 self.check_refused(model, &put.value)
             }
+            Observation::Superseded { call: Call { request: Request::Put(put), .. } } => {
+                self.0.entry(put.value.clone()).or_default().may_have_written = true;
+                Ok(())
+            }
             Observation::Appended { node, append, view, is_new: true } => {
                 let Mutation::Merge { incoming, .. } = &append.mutation else { return Ok(()) };
                 let newest = incoming.as_slice().iter().filter(|version| version.field().is_none());

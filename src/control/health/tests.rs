@@ -228,7 +228,8 @@ fn regions_with_local_quorums_stay_ready() {
 fn dead_joining_nodes_leave_the_members_ready() {
     let [current, pending] = [1, 3].map(|count| layout(&vec![""; count], ReplicationConfig::default()));
     let mut cluster = Cluster::with_layout(4, Arc::clone(&current));
-    cluster.view.change = Some(Arc::new(LayoutChange { current, pending, step: ChangeStep::Transfer }));
+    cluster.view.change =
+        Some(Arc::new(LayoutChange { current, pending, step: ChangeStep::Transfer, has_transferred: false }));
     assert_eq!(cluster.ready(), [0, 1, 2, 3]);
     cluster.stop(&[1, 2]);
     assert_eq!(cluster.ready(), [0, 3], "they still serve all reads");
@@ -317,7 +318,8 @@ fn layout_change_needs_majorities_in_both_layouts() {
     let mut cluster = Cluster::with_layout(5, Arc::clone(&current));
     cluster.stop(&[3, 4]);
     assert!(cluster.health().blocker(Goal::Ready).is_none(), "staged nodes store nothing");
-    cluster.view.change = Some(Arc::new(LayoutChange { current, pending, step: ChangeStep::Transfer }));
+    cluster.view.change =
+        Some(Arc::new(LayoutChange { current, pending, step: ChangeStep::Transfer, has_transferred: false }));
     assert_eq!(cluster.failing(), [0, stuck, stuck, stuck]);
     assert!(stuck > 0 && cluster.says("The layout change waits for it"));
 }

@@ -336,8 +336,14 @@ mod tests {
 
     fn view(current: &[u64], pending: Option<&[u64]>) -> View {
         let current = layout(1, current);
-        let change =
-            |pending| Arc::new(LayoutChange { current: Arc::clone(&current), pending, step: ChangeStep::Write });
+        let change = |pending| {
+            Arc::new(LayoutChange {
+                current: Arc::clone(&current),
+                pending,
+                step: ChangeStep::Write,
+                has_transferred: false,
+            })
+        };
         let change = pending.map(|nodes| change(layout(2, nodes)));
         let alone = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
         View { me: NodeId(1), epoch: 1, layout: Arc::clone(&current), change, ..alone }

@@ -151,6 +151,8 @@ pub enum Effect {
     /// Read the node's change log, which must have the keys of all group commits that any shard has acknowledged.
     /// Completed by [`Input::ChangeLogRead`].
     ReadChangeLog { id: ScanId, query: LogQuery },
+    /// Discard the node's change log, if it keeps one, because it lacks writes that consumers expect in it.
+    DiscardChangeLog,
     /// Read a page of durable entries from a garbage collection queue. A partition has at most one such read in flight.
     /// Completed by [`Input::QueueRead`].
     ReadQueue(QueueRange),

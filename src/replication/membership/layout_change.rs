@@ -103,6 +103,10 @@ impl LayoutTracker {
         self.step
     }
 
+    pub(super) fn has_transferred(&self) -> bool {
+        self.is_up_to_date() && self.completed >= CompletedStep::Transfer
+    }
+
     pub(super) fn is_dirty(&self) -> bool {
         self.is_dirty
     }

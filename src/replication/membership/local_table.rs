@@ -130,7 +130,8 @@ impl LocalTable {
         self.digest = self.members.digest();
         let Progress { layout_id, completed, .. } = progress;
         if completed > previous.completed_for(layout_id)
-            && matches!(completed, CompletedStep::Write | CompletedStep::Transfer | CompletedStep::Read)
+            && completed < CompletedStep::Switched
+            && completed != CompletedStep::Ready
         {
             env.report(MembershipEvent::StepCompleted { layout_id, completed });
         }

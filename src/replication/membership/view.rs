@@ -89,7 +89,8 @@ impl ViewPublisher {
         let change = match previous {
             Some(view) if is_same_step => view.change.clone(),
             _ => active.pending.clone().map(|pending| {
-                Arc::new(LayoutChange { current: Arc::clone(&active.current), pending, step: state.layouts.step() })
+                let (step, has_transferred) = (state.layouts.step(), state.layouts.has_transferred());
+                Arc::new(LayoutChange { current: Arc::clone(&active.current), pending, step, has_transferred })
             }),
         };
         let epoch = previous.map_or(1, |view| view.epoch + 1);
@@ -143,8 +144,8 @@ fn cleaned_up(state: &MembershipState, previous: Option<&View>) -> Option<Vec<No
 
 /// Whether the view already reflects the active pending layout and step.
 fn reflects_active_step(view: &View, layouts: &LayoutTracker) -> bool {
-    let published = view.change.as_ref().map(|change| (change.pending.id(), change.step));
-    published == layouts.active().pending_id().map(|id| (id, layouts.step()))
+    let published = view.change.as_ref().map(|change| (change.pending.id(), change.step, change.has_transferred));
+    published == layouts.active().pending_id().map(|id| (id, layouts.step(), layouts.has_transferred()))
 }
 
 fn report_member_changes(previous: &View, members: &[Member], env: &mut Env) {

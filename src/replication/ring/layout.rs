@@ -275,6 +275,8 @@ pub struct LayoutChange {
     pub pending: Arc<Layout>,
     /// The step that this node is in.
     pub step: ChangeStep,
+    /// Whether this node has announced that its transfers are complete, so that others may already read from it.
+    pub has_transferred: bool,
 }
 
 /// A step of a [`LayoutChange`].

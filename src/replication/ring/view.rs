@@ -472,7 +472,7 @@ mod tests {
         let reads = Arc::clone(if step == ChangeStep::Read { &pending } else { &current });
         let base = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
         let members = vec![Member { node: ME, data_dir_id: local_data_dir, ..base.members[0].clone() }];
-        let change = Some(Arc::new(LayoutChange { current, pending, step }));
+        let change = Some(Arc::new(LayoutChange { current, pending, step, has_transferred: false }));
         View { me: ME, epoch: 1, layout: reads, change, members, ..base }.serves_reads(Partition(0))
     }
 
@@ -500,7 +500,8 @@ mod tests {
             let reads =
                 Arc::clone(if change.is_none_or(|step| step == ChangeStep::Read) { &pending } else { &current });
             let both = (Arc::clone(&current), Arc::clone(&pending));
-            let change = change.map(|step| Arc::new(LayoutChange { current: both.0, pending: both.1, step }));
+            let change = change
+                .map(|step| Arc::new(LayoutChange { current: both.0, pending: both.1, step, has_transferred: false }));
             let base = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
             let view = View { me: ME, epoch: 1, layout: reads, change, ..base };
             [current.id(), lower, pending.id(), higher].map(|id| view.is_outdated(id))

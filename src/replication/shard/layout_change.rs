@@ -47,9 +47,14 @@ impl LayoutChangeProgress {
         let is_complete = match current.step {
             // After a WAL failure, no write is in flight.
             ChangeStep::Write | ChangeStep::Read => state.wal_failed || state.is_durable(current.last_lsn_before),
-            ChangeStep::Transfer => has_transferred_all,
-            // A change must be able to relieve a node whose disk is full.
-            ChangeStep::Gather => has_transferred_all || state.wal_failed,
+            // A change must be able to relieve a node whose disk is full. Consumers then cannot rely on its log.
+            ChangeStep::Gather if !has_transferred_all && (state.wal_failed || state.throttle.is_disk_full) => {
+                if current.next_report_at == Instant::default() {
+                    state.effects.push(Effect::DiscardChangeLog);
+                }
+                true
+            }
+            ChangeStep::Transfer | ChangeStep::Gather => has_transferred_all,
         };
         if is_complete {
             state.effects.push(Effect::StepCompleted { layout: current.layout, step: current.step });

@@ -300,10 +300,10 @@ impl ShardState {
         self.is_replica(partition) && self.has_data && !self.is_missing(partition)
     }
 
-    /// Returns whether a partition is moving to this node: reads have not used its copy, and do not yet.
+    /// Returns whether a partition is moving to this node, and no read can have used its copy yet.
     pub(crate) fn is_gaining(&self, partition: Partition) -> bool {
-        let is_former_replica = || self.view.reads_use_newest() && self.view.serves_reads(partition);
-        !((self.is_replica(partition) && self.has_data) || is_former_replica())
+        let is_past_transfer = self.view.change.as_ref().is_some_and(|change| change.has_transferred);
+        !((self.is_replica(partition) && self.has_data) || (is_past_transfer && self.view.serves_reads(partition)))
     }
 
     /// Returns whether the local replica of a partition was lost to corruption, so that reads skip it.

@@ -141,6 +141,7 @@ pub struct ChangeLogStats {
 
 enum Job {
     Read(LogQuery, Box<dyn FnOnce(Option<LogPage>) + Send>),
+    Discard,
     /// A sync has been queued.
     Wake,
     Stop,
@@ -203,6 +204,11 @@ impl ChangeLogHandle {
         let _ = self.jobs.send(Job::Read(query, Box::new(on_page)));
     }
 
+    /// Discards the log, because the node cannot store the writes that a layout change needs in it.
+    pub fn discard(&self) {
+        let _ = self.jobs.send(Job::Discard);
+    }
+
     /// Waits until the queued commits are durable, unless the log hangs. A crash may then cost the log, but no write
     /// has to wait for it.
     pub fn sync(&self) {
@@ -262,6 +268,7 @@ impl Writer {
                     }
                     on_page(page.ok());
                 }
+                Ok(Job::Discard) => self.log.discard("the node cannot store the writes that it has missed".to_owned()),
                 Ok(Job::Stop) | Err(flume::RecvTimeoutError::Disconnected) => return self.log.sync(),
                 Ok(Job::Wake) | Err(flume::RecvTimeoutError::Timeout) => {}
             }

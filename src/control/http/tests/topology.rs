@@ -163,8 +163,12 @@ async fn transfers_report_the_change_in_progress() {
     let before = node.snapshot.borrow().view.clone().unwrap();
     let layout_node = LayoutNode { id: id(), data_dir_id: 0, zone: "z".into(), weight: 2 };
     let pending = Arc::new(before.layout.next(vec![layout_node], ReplicationConfig::default()));
-    let change =
-        LayoutChange { current: Arc::clone(&before.layout), pending: Arc::clone(&pending), step: ChangeStep::Transfer };
+    let change = LayoutChange {
+        current: Arc::clone(&before.layout),
+        pending: Arc::clone(&pending),
+        step: ChangeStep::Transfer,
+        has_transferred: false,
+    };
     node.snapshot = testing::fixed_snapshot(Arc::new(View { change: Some(change.into()), ..View::clone(&before) }));
     let response = TestServer::with_node(node, None).get("/admin/cluster/transfers").await.json();
     assert_eq!(response["change"]["from"]["number"], json!(before.layout.id().number));

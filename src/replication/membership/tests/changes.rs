@@ -11,6 +11,7 @@ use sloop_wire::types::NodeId;
 
 use super::world::World;
 use super::{SEEDS, seconds};
+use crate::ids::ClusterVersion;
 use crate::membership::{
     AdminCommand, ChangeKind, CommandError, CompletedStep, MemberState, MembershipEvent, NodeRejection,
 };
@@ -157,10 +158,10 @@ fn leaving_node_hands_off_a_late_write() {
         let mut world = cluster(seed, 4);
         let progress = |world: &World| world.cluster_state(3).members.get(world.id(0)).unwrap().progress;
         let state = |world: &World| world.cluster_state(3).members.get(world.id(3)).unwrap().state;
-        world.nodes[1].stuck_at = Some(ChangeStep::Gather);
+        world.nodes[1].stuck_at = Some(ChangeStep::Read);
         world.command(1, AdminCommand::Leave(world.id(3))).unwrap();
         world.command(1, AdminCommand::Commit).unwrap();
-        world.until("n0 has done its part", 10, |world| progress(world).completed == CompletedStep::Gather);
+        world.until("n0 reads from the new layout", 10, |world| progress(world).completed == CompletedStep::Read);
 
         // The change finishes without n0, which therefore still writes to both layouts.
         world.isolated.insert(0);
@@ -425,6 +426,30 @@ fn loser_of_concurrent_commits_is_staged_again() {
             world.until("all see each other", 5, |world| world.agree(4));
             commit(&mut world, 1, 4);
         }
+    }
+}
+
+#[test]
+fn change_ends_only_when_all_members_have_gathered() {
+    for seed in SEEDS {
+        let mut world = World::new(seed);
+        world.max_version = ClusterVersion::FIFTH;
+        world.start_standalone("n0");
+        world.join("n1", 0).unwrap();
+        world.until("all agree", 20, |world| world.agree(2) && world.is_idle(2));
+        world.nodes[1].stuck_at = Some(ChangeStep::Gather);
+        world.command(0, AdminCommand::Weight(world.id(1), 2)).unwrap();
+        world.command(0, AdminCommand::Commit).unwrap();
+        world.until("all gather", 10, |world| (0..2).all(|index| step(world, index) == Some(ChangeStep::Gather)));
+        for index in 0..2 {
+            crash(&mut world, index);
+            world.start(index);
+            world.run(seconds(5));
+            let change = view(&world, index).change.as_ref().expect("the change waits for n1");
+            assert_eq!((change.step, change.has_transferred), (ChangeStep::Gather, true), "seed {seed}");
+        }
+        world.nodes[1].stuck_at = None;
+        world.until("the change finishes", 10, |world| world.is_idle(2));
     }
 }
 

@@ -22,7 +22,7 @@ use crate::merkle::MerkleTrees;
 use crate::peer::{PeerResult, Rejection, TreeLevel};
 use crate::repair::PeerReplica;
 use crate::repair::comparison::{compare_request, local_digests, peer_digests};
-use crate::ring::{ChangeStep, LayoutChange};
+use crate::ring::{ChangeStep, LayoutChange, Standing};
 use crate::state::ShardState;
 use crate::state::continuations::RpcPurpose;
 use crate::state::verdict::Verdict;
@@ -188,7 +188,14 @@ fn sources(state: &ShardState, change: &LayoutChange, partition: Partition) -> V
     if state.must_transfer(partition) {
         others.filter(|(_, node)| change.current.is_replica(*node, partition)).collect()
     } else if change.step == ChangeStep::Gather && view.serves_reads(partition) && change.moves(partition) {
-        others.filter(|(_, node)| change.current.contains(*node) || change.pending.contains(*node)).collect()
+        // Barriers will assume the new W, which a write on a node that is still leaving may not have had.
+        let changes_quorums = change.current.replica_count() != change.pending.replica_count()
+            || change.current.replication() != change.pending.replication();
+        let is_source = |node| {
+            view.write_layouts().any(|layout| layout.contains(node))
+                || (changes_quorums && view.record(node).is_some_and(|record| record.standing == Standing::Leaving))
+        };
+        others.filter(|(_, node)| is_source(*node)).collect()
     } else {
         Vec::new()
     }

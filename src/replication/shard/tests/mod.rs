@@ -132,7 +132,9 @@ impl Harness {
                 | Effect::StepCompleted { .. } => {
                     unreachable!("a single node has no peers")
                 }
-                Effect::ReadChangeLog { .. } => unreachable!("the simulator tests the change feed"),
+                Effect::ReadChangeLog { .. } | Effect::DiscardChangeLog => {
+                    unreachable!("the simulator tests the change feed")
+                }
                 Effect::Load { load, key, .. } => match &mut self.stalled_loads {
                     Some(stalled) => stalled.push((load, key)),
                     None => self.feed(Input::Loaded { load, result: Ok(self.durable.get(&key).cloned()) }),

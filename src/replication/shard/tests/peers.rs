@@ -181,7 +181,12 @@ fn local_write_waits_for_a_joining_replica() {
     let (number, replicas) = (before.newest_layout_id().number + 1, [0, 1].repeat(16).into_iter().collect());
     let pending =
         Arc::new(Layout::new(number, ReplicationConfig { n: 2, r: 1, w: 2 }, nodes.map(layout_node).into(), replicas));
-    let change = ring::LayoutChange { current: Arc::clone(&before.layout), pending, step: ChangeStep::Write };
+    let change = ring::LayoutChange {
+        current: Arc::clone(&before.layout),
+        pending,
+        step: ChangeStep::Write,
+        has_transferred: false,
+    };
     let view = View { epoch: before.epoch + 1, change: Some(Arc::new(change)), ..before };
     let now = Now { instant: harness.now, wall: WallTime(0) };
     let mut effects = Effects::new();

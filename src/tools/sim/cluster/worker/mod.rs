@@ -161,6 +161,10 @@ impl SimWorker {
             CoreEvent::Scanned(id, scan, unflushed) => self.on_scanned(id, *scan, unflushed, store, env),
             CoreEvent::QueueRead(read) => self.on_queue_read(*read, store, env),
             CoreEvent::ChangeLogRead(id, query) => self.on_change_log_read(id, *query, store, env),
+            CoreEvent::DiscardChangeLog => {
+                store.has_change_log_fault = true;
+                store.change_log().discard("the disk is full".to_owned());
+            }
             CoreEvent::QueuePage(partition, page) => self.feed(Input::QueueRead { partition, page: Ok(*page) }, env),
             CoreEvent::View(view) => {
                 let is_first = self.driver.shard.view().epoch == 0;
@@ -476,6 +480,9 @@ impl SimWorker {
             Effect::ReadChangeLog { id, query } => {
                 let latency = env.config.read_time(&mut env.rng);
                 env.schedule(latency, Event::Core(self.addr, CoreEvent::ChangeLogRead(id, Box::new(query))));
+            }
+            Effect::DiscardChangeLog => {
+                env.schedule(Duration::ZERO, Event::Core(self.addr, CoreEvent::DiscardChangeLog))
             }
             Effect::SaveClock { time, flush } => self.driver.engine.save_clock(time, flush),
             Effect::StepCompleted { layout: layout_id, step } => {

@@ -109,6 +109,23 @@ fn change_ends_only_once_the_old_replicas_have_a_sloppy_write() {
     );
 }
 
+#[test]
+fn node_joins_beside_a_full_disk_that_lacks_a_write() {
+    check(
+        "cluster nodes=3
+         > fill the disk of replica2
+         > put k 1 at replica1 -> written
+         > put k 2 at replica1 -> written
+         > join new1 by replica1
+         > wait 1s
+         > admin weight new1 8 at replica1
+         > admin commit at replica1
+         > wait 10s
+         > step at replica1 -> no change
+         > stored k at new1 -> 2",
+    );
+}
+
 /// Starts a transfer of `k` to new1, and stops while new1 is still writing the ingested page to its WAL.
 const UNSYNCED_TRANSFER: &str = "cluster nodes=3
      > put k 1 at replica1

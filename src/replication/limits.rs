@@ -91,6 +91,7 @@ pub const FORWARD_DEADLINE_MARGIN: Duration = Duration::from_millis(2);
 pub const MIN_BULK_VALUE_BYTES: usize = 256 * 1024;
 
 /// Maximum time that a small linearizable write may take to reach its proposer. Its sender has failed over long before.
+/// A pipeline gets this much for every [`MIN_LARGE_SET_BYTES`].
 pub const MAX_FORWARD_DELAY: Duration = Duration::from_secs(1);
 
 /// Minimum of the random delay between the end of a ballot and the same proposer's next one, which lets a rival finish.

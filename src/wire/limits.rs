@@ -63,9 +63,11 @@ pub const MAX_BATCH_KEYS: usize = 1_024;
 /// Maximum number of requests in a group, and in all groups of one Redis command. They take about 20 MB of memory.
 pub const MAX_GROUP_REQUESTS: usize = 100_000;
 
-/// The size that senders keep the requests of a pipeline within, in bytes. A proposer drops only requests under 32 KiB
-/// if the network has held them up.
-pub const MAX_PIPELINE_BYTES: usize = 30_000;
+/// Returns the size in bytes that senders keep the requests of a pipeline within, given that of the first. Small
+/// requests stay below the size that delays failover on a slow link, and a few large ones still share a round.
+pub fn max_pipeline_bytes(first_bytes: usize) -> usize {
+    first_bytes.saturating_mul(8).clamp(250_000, 1_000_000)
+}
 
 /// Maximum number of keys on one page of a listing.
 pub const MAX_PAGE_KEYS: usize = 1_000;

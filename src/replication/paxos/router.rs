@@ -322,8 +322,7 @@ impl Router {
             self.writers.release(&pending.key, writer);
         }
         match &mut outcome {
-            Ok(Reply::Write(result)) => result.deduplicated &= pending.is_retry,
-            Ok(Reply::Edit(result)) => result.deduplicated &= pending.is_retry,
+            Ok(reply) if !pending.is_retry => clear_deduplicated(reply),
             // The refusal of a retry is recorded, so that no earlier attempt can apply any more.
             Ok(_) | Err(ServerError::PreconditionFailed { .. } | ServerError::EditRejected(_)) => {}
             Err(error) if pending.may_have_written && !error.may_have_written() => *error = pending.no_majority(state),
@@ -442,8 +441,10 @@ impl Pending {
         let now = state.now.instant;
         let mut request = Box::new(self.request.clone());
         // A write that the network has held up must not start after this node has moved on. 0 means no limit.
-        let max_delay = MAX_FORWARD_DELAY + state.network_time(to);
-        let is_limited = request.is_write() && request_bytes(&request) < MIN_LARGE_SET_BYTES;
+        let bytes = request_bytes(&request);
+        let max_delay = MAX_FORWARD_DELAY * (1 + bytes / MIN_LARGE_SET_BYTES) as u32 + state.network_time(to);
+        let max_bytes = if request.is_pipeline() { MIN_BULK_VALUE_BYTES } else { MIN_LARGE_SET_BYTES };
+        let is_limited = request.is_write() && bytes < max_bytes;
         let max_delay_ms = if is_limited { u16::try_from(max_delay.as_millis()).unwrap_or(u16::MAX) } else { 0 };
         if let Some(options) = request.options_mut() {
             options.timeout_ms =
@@ -595,7 +596,7 @@ fn accept_client_id(state: &ShardState, request: &mut Request) -> Result<(), Ser
 
 /// Rejects a pipeline while there may be nodes that do not know it.
 fn check_version(state: &ShardState, request: &Request) -> Result<(), ServerError> {
-    if matches!(request, Request::Group(group) if group.is_pipeline) && state.view.version < ClusterVersion::FIFTH {
+    if request.is_pipeline() && state.view.version < ClusterVersion::FIFTH {
         return Err(ServerError::NotFinalized { needed: ClusterVersion::FIFTH.0, active: state.view.version.0 });
     }
     Ok(())
@@ -617,6 +618,20 @@ fn check_group_size(request: &Request) -> Result<(), ServerError> {
 /// Returns what a request counts against the memory for proposals. Waiters are small, and limited by their number.
 fn proposal_bytes(request: &Request) -> usize {
     if request.may_wait() { 0 } else { request.value_bytes() }
+}
+
+/// Hides from a client that this node has retried its write.
+fn clear_deduplicated(reply: &mut Reply) {
+    match reply {
+        Reply::Write(result) => result.deduplicated = false,
+        Reply::Edit(result) => result.deduplicated = false,
+        Reply::Group(outcomes) => {
+            for reply in outcomes.iter_mut().flatten() {
+                clear_deduplicated(reply);
+            }
+        }
+        _ => {}
+    }
 }
 
 fn set_id(request: &mut Request, id: OperationNumber) {

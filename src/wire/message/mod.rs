@@ -855,6 +855,12 @@ impl Request {
         self.parts().iter().filter_map(Request::program)
     }
 
+    /// Whether the request is a [pipeline](Group::pipeline).
+    #[inline]
+    pub fn is_pipeline(&self) -> bool {
+        matches!(self, Request::Group(Group { is_pipeline: true, .. }))
+    }
+
     /// Returns the requests of a group, or else this one.
     #[inline]
     pub fn parts(&self) -> &[Request] {

@@ -14,7 +14,9 @@ fn commands_share_rounds() {
     const REPEATS: usize = 600;
     let (node, mut client) = start();
     let (script, set) = (eval("return redis.call('INCR', KEYS[1])"), format!("SET k {}", "v".repeat(200)));
-    let cases: [(&[&str], &str); 7] = [
+    let large_set = format!("SET k {}", "v".repeat(20_000));
+    let cases: [(&[&str], &str); 8] = [
+        (&[&large_set], "OK"),
         (&["INCR k"], ":600"),
         (&["INCR a", "INCR b", "PING", "INCR k"], ":600"),
         (&[&script], ":600"),

@@ -433,7 +433,8 @@ fn read_result(key: &Key, sibling: Option<Sibling>) -> ReadResult {
 /// Builds the reply to a write from its result, in the same way for the first attempt and for a retry.
 fn reply(request: &Request, result: &OperationResult, is_repeated: bool) -> Outcome {
     if let Request::Group(group) = request {
-        let decode = |stored| if group.is_pipeline { decode_outcomes(group, stored) } else { decode_reply(stored) };
+        let decode =
+            |stored| if group.is_pipeline { decode_outcomes(group, stored, is_repeated) } else { decode_reply(stored) };
         return result.previous.as_ref().and_then(decode).unwrap_or(Err(ServerError::ResultLost));
     }
     let OperationResult { decided_at, verdict, revision, expires_at, sum, .. } = *result;

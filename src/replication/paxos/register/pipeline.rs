@@ -13,9 +13,10 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_wire::codec::{Reader, flag, put_varint};
 use sloop_wire::error::{get_error, put_error};
-use sloop_wire::limits::MAX_PIPELINE_BYTES;
+use sloop_wire::limits::max_pipeline_bytes;
 use sloop_wire::message::{
-    EditResult, Group, Interpreter, Outcome, Reply, Request, ServerError, Sibling, WriteResult, revision_context,
+    EditResult, Group, Interpreter, Outcome, QuorumReport, Reply, Request, ServerError, Sibling, WriteResult,
+    revision_context,
 };
 use sloop_wire::request::request_bytes;
 use sloop_wire::response::outcome_bytes;
@@ -52,7 +53,7 @@ impl Batch<'_> {
     /// Applies the requests up to the first that runs into a limit, but at least one, and returns their outcomes.
     pub(super) fn execute_pipeline(&mut self, requests: &[Request], result: &mut OperationResult) -> Outcome {
         let bytes: usize = requests.iter().map(request_bytes).sum();
-        let max_reply_bytes = MAX_STORED_BYTES + MAX_REPLY_FACTOR * bytes.min(MAX_PIPELINE_BYTES);
+        let max_reply_bytes = MAX_STORED_BYTES + MAX_REPLY_FACTOR * bytes.min(max_pipeline_bytes(bytes));
         let (mut stored, mut codec) = (BytesMut::new(), Codec::default());
         let (mut needed_bytes, mut reply_bytes) = (0, 0);
         let mut outcomes = Vec::with_capacity(requests.len());
@@ -104,8 +105,8 @@ impl Batch<'_> {
 }
 
 /// Decodes the reply to a retry of a pipeline.
-pub(super) fn decode_outcomes(pipeline: &Group, stored: &Value) -> Option<Outcome> {
-    let (mut from, mut codec) = (Reader::new(stored.as_bytes()), Codec::default());
+pub(super) fn decode_outcomes(pipeline: &Group, stored: &Value, is_repeated: bool) -> Option<Outcome> {
+    let (mut from, mut codec) = (Reader::new(stored.as_bytes()), Codec { is_repeated, ..Codec::default() });
     let mut outcomes = Vec::new();
     while from.remaining() > 0 {
         outcomes.push(codec.get(&mut from, pipeline.requests.get(outcomes.len())?)?);
@@ -127,6 +128,8 @@ struct Codec {
     state: State,
     outcome_value: Option<Value>,
     request_value: Option<Value>,
+    /// Whether decoded writes are marked as deduplicated.
+    is_repeated: bool,
 }
 
 impl Codec {
@@ -211,6 +214,7 @@ impl Codec {
         self.remember(request, state, value.as_ref());
         let State { revision, written_at, expires_at } = state;
         let (key, dot) = (request.key()?, dot_of(revision));
+        let deduplicated = self.is_repeated && matches!(flags & KIND, WRITE | APPLIED);
         Some(Ok(match flags & KIND {
             READ => Reply::Read(read_result(
                 key,
@@ -218,11 +222,19 @@ impl Codec {
             )),
             WRITE => {
                 let context = revision_context(key, if request.is_delete() { 0 } else { revision });
-                Reply::Write(WriteResult { dot, context, written_at, expires_at, ..WriteResult::default() })
+                Reply::Write(WriteResult {
+                    dot,
+                    context,
+                    written_at,
+                    expires_at,
+                    deduplicated,
+                    ..WriteResult::default()
+                })
             }
             kind @ (APPLIED | NOT_APPLIED) => {
                 let applied = kind == APPLIED;
-                Reply::Edit(EditResult { applied, previous: value, sum, expires_at, revision, ..EditResult::default() })
+                let (previous, quorum) = (value, QuorumReport::default());
+                Reply::Edit(EditResult { applied, previous, sum, expires_at, revision, deduplicated, quorum })
             }
             _ => return None,
         }))

@@ -562,12 +562,22 @@ proptest! {
             let before = single.get();
             prop_assert_eq!(outcome, &single.run(&numbered_if_write(request, index)));
             match repeated.get(index) {
-                Some(repeated) => prop_assert_eq!(repeated, outcome),
+                Some(repeated) => prop_assert_eq!(repeated, &deduplicated(outcome.clone())),
                 None => prop_assert_eq!(single.get(), before, "a retry leaves out only what has no effect"),
             }
         }
         prop_assert_eq!(pipelined.get(), single.get());
     }
+}
+
+fn deduplicated(mut outcome: Outcome) -> Outcome {
+    match &mut outcome {
+        Ok(Reply::Write(written)) => written.deduplicated = true,
+        Ok(Reply::Edit(edited)) => edited.deduplicated = edited.applied,
+        Ok(Reply::Group(outcomes)) => *outcomes = outcomes.drain(..).map(deduplicated).collect(),
+        _ => {}
+    }
+    outcome
 }
 
 fn numbered_if_write(request: Request, index: usize) -> Request {

@@ -3,18 +3,15 @@
 //! A run of reads shares one get. A run that starts with a write becomes a [pipeline](Group::pipeline), of which the
 //! proposer applies as much as stays within the limits. Steps that get no outcome wait for the next run.
 
-use std::mem;
+use std::{iter, mem};
 
-use sloop_replication::limits::MIN_LARGE_SET_BYTES;
 use sloop_resp::Format;
-use sloop_wire::limits::{MAX_BATCH_KEYS, MAX_KEY_BYTES, MAX_PIPELINE_BYTES};
+use sloop_wire::limits::{MAX_BATCH_KEYS, max_pipeline_bytes};
 use sloop_wire::message::{Edit, Group, Outcome, Reply, Request, ServerError};
 use sloop_wire::request::request_bytes;
 
 use super::{MAX_HELD_BYTES, Step, Steps, Target, as_sent};
 use crate::net::batch::value_bytes;
-
-const _: () = assert!(MAX_PIPELINE_BYTES + 2 * MAX_KEY_BYTES < MIN_LARGE_SET_BYTES);
 
 /// While fewer keys than this have steps that may start, buffered commands are read first, so that they join the runs.
 const READ_AHEAD_KEYS: usize = 8;
@@ -90,22 +87,17 @@ impl Steps {
         if !first.is_write() {
             return (followers.take_while(|(request, ..)| !request.is_write()).count(), None);
         }
-        let mut total_bytes = *first_bytes;
-        let mut requests = Vec::new();
-        for (request, run, bytes) in followers {
-            total_bytes += bytes;
-            if total_bytes > MAX_PIPELINE_BYTES || !self.may_send_pipelines {
-                break;
-            }
-            if requests.is_empty() {
-                requests.push(first.clone());
-            }
-            requests.push(run.program.as_deref().unwrap_or(as_sent(request)).clone());
+        let mut free_bytes = max_pipeline_bytes(*first_bytes).saturating_sub(*first_bytes);
+        let followers = followers.map_while(|(request, run, bytes)| {
+            free_bytes = free_bytes.checked_sub(bytes)?;
+            Some(run.program.as_deref().unwrap_or(as_sent(request)))
+        });
+        let mut followers = followers.peekable();
+        if !self.may_send_pipelines || followers.peek().is_none() {
+            return (0, None);
         }
-        match requests.len() {
-            0 => (0, None),
-            count => (count - 1, Some(Request::Group(Group::pipeline(key.clone(), requests)))),
-        }
+        let requests: Vec<Request> = iter::once(first).chain(followers).cloned().collect();
+        (requests.len() - 1, Some(Request::Group(Group::pipeline(key.clone(), requests))))
     }
 
     /// Distributes the result of a run among its steps. `must_shed` says that there is no memory for further values.

@@ -6,13 +6,13 @@
 //! several at a time.
 
 use std::collections::BTreeMap;
-use std::iter::{repeat_n, zip};
+use std::iter::zip;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use sloop_wire::limits::{MAX_BATCH_KEYS, MAX_PIPELINE_BYTES};
-use sloop_wire::message::{self, ClientRequest, ClientResponse, Outcome, Reply, Request, ServerError, WriteResult};
+use sloop_wire::limits::MAX_BATCH_KEYS;
+use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Reply, Request, ServerError, WriteResult};
 use sloop_wire::request::{AGE_BYTES, MAX_BATCH_BYTES, SEND_TIME_BYTES, request_bytes};
 use tokio::task::JoinSet;
 
@@ -22,6 +22,7 @@ use super::operation::{Entry, Operation};
 use super::patch::Patch;
 use super::retry::{Attempts, into_reply};
 use super::ring::Target;
+use super::runs::Runs;
 
 /// Maximum number of requests for linearizable keys that one batch has in flight.
 const LANES: u64 = 64;
@@ -55,6 +56,8 @@ impl Client {
 
     /// Writes many keys like [`Client::put`] and returns the results in the same order. Each write succeeds or fails
     /// independently. The deadline applies as in [`Client::get_many`].
+    ///
+    /// The writes of a repeated key apply in order. Those of an ordinary key may be merged, and then share a result.
     pub async fn put_many<K: AsRef<[u8]>, V: Into<Bytes>>(
         &self,
         pairs: impl IntoIterator<Item = (K, V)>,
@@ -94,50 +97,70 @@ impl Client {
     /// Sends the groups of requests concurrently. Returns the replies in request order.
     async fn request_many(&self, requests: Vec<Request>) -> Vec<Result<Reply>> {
         let mut groups = self.group(requests);
-        if groups.len() <= 1 {
-            let Some((group, requests)) = groups.pop_first() else { return Vec::new() };
-            return self.request_group(group, requests.into_iter().map(|(_, request)| request).collect()).await;
-        }
+        let mut replies = Vec::new();
         let mut tasks = JoinSet::new();
-        for (group, requests) in groups {
+        while let Some((group, requests)) = groups.pop_first() {
             let (indexes, requests): (Vec<usize>, Vec<Request>) = requests.into_iter().unzip();
+            if groups.is_empty() && tasks.is_empty() {
+                replies.extend(zip(indexes, self.request_group(group, requests).await));
+                break;
+            }
             let client = self.clone();
             tasks.spawn(async move { Vec::from_iter(zip(indexes, client.request_group(group, requests).await)) });
         }
-        let mut replies: Vec<(usize, Result<Reply>)> = tasks.join_all().await.into_iter().flatten().collect();
+        replies.extend(tasks.join_all().await.into_iter().flatten());
         replies.sort_unstable_by_key(|(index, _)| *index);
         replies.into_iter().map(|(_, reply)| reply).collect()
     }
 
-    /// Groups the requests and pairs each with its original index.
+    /// Groups the requests, sorts each group by key, and pairs each request with its original index.
     fn group(&self, requests: Vec<Request>) -> BTreeMap<Group, Vec<(usize, Request)>> {
         let table = Arc::clone(&self.shared.table.borrow());
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (index, request) in requests.into_iter().enumerate() {
-            let (group, request) = match request.key() {
-                Some(key) if key.is_linearizable() => (Group::Lane(key.ring_hash() % LANES), request),
-                key => {
-                    (Group::Replica(key.and_then(|key| table.preferred_replica(key))), self.with_operation_id(request))
-                }
+            let group = match request.key() {
+                Some(key) if key.is_linearizable() => Group::Lane(key.ring_hash() % LANES),
+                key => Group::Replica(key.and_then(|key| table.preferred_replica(key))),
             };
             groups.entry(group).or_default().push((index, request));
         }
-        for (_, lane) in groups.range_mut(Group::Lane(0)..) {
-            lane.sort_by(|(_, a), (_, b)| a.key().cmp(&b.key()));
+        for requests in groups.values_mut() {
+            requests.sort_by(|(_, a), (_, b)| a.key().cmp(&b.key()));
         }
         groups
     }
 
     /// Sends the requests of one group, and returns the replies in request order.
     async fn request_group(&self, group: Group, requests: Vec<Request>) -> Vec<Result<Reply>> {
-        let mut replies = Vec::with_capacity(requests.len());
+        let mut keys: Vec<Runs> = requests.chunk_by(|a, b| a.key() == b.key()).map(Runs::new).collect();
         if let Group::Lane(_) = group {
-            for run in requests.chunk_by(|a, b| a.key() == b.key() && a.is_write() == b.is_write()) {
-                self.request_run(run, &mut replies).await;
+            for runs in &mut keys {
+                while let Some(request) = runs.start() {
+                    runs.finish(self.request(request).await);
+                }
             }
-            return replies;
+        } else {
+            // A node runs a batch in any order, so each round has one request per key.
+            let mut pending: Vec<&mut Runs> = keys.iter_mut().collect();
+            while !pending.is_empty() {
+                let mut round = Vec::with_capacity(pending.len());
+                pending.retain_mut(|runs| {
+                    let Some(request) = runs.start() else { return false };
+                    round.push(request);
+                    true
+                });
+                for (runs, reply) in zip(&mut pending, self.request_round(round).await) {
+                    runs.finish(reply);
+                }
+            }
         }
-        for batch in split_into_batches(requests) {
+        keys.into_iter().flat_map(|runs| runs.replies).collect()
+    }
+
+    /// Sends requests for distinct ordinary keys, and returns the replies in request order.
+    async fn request_round(&self, requests: Vec<Request>) -> Vec<Result<Reply>> {
+        let mut replies = Vec::with_capacity(requests.len());
+        for batch in split_into_batches(requests.into_iter().map(|request| self.with_operation_id(request)).collect()) {
             let mut attempts = Attempts::default();
             match self.request_batch(batch.clone(), &mut attempts).await {
                 Ok(outcomes) => replies.extend(self.retry_failed(batch, outcomes, &attempts).await),
@@ -145,34 +168,6 @@ impl Client {
             }
         }
         replies
-    }
-
-    /// Sends gets or writes of one linearizable key, and appends their replies. The gets share one request, and the
-    /// writes go in pipelines.
-    async fn request_run(&self, mut run: &[Request], replies: &mut Vec<Result<Reply>>) {
-        let mut max_count = MAX_BATCH_KEYS;
-        while let Some(first) = run.first() {
-            let (start, count) = (replies.len(), pipeline_length(&run[..run.len().min(max_count)]));
-            match first.key() {
-                Some(key) if first.is_write() && count > 1 => {
-                    let pipeline = message::Group::pipeline(key.clone(), run[..count].to_vec());
-                    match self.request(Request::Group(pipeline)).await {
-                        Ok(Reply::Group(outcomes)) if (1..=count).contains(&outcomes.len()) => {
-                            replies.extend(outcomes.into_iter().map(|outcome| outcome.map_err(Error::from)));
-                        }
-                        Ok(other) => replies.extend(repeat_n(Err(Error::unexpected("a group", &other)), count)),
-                        Err(error) if error.may_have_written() => replies.extend(repeat_n(Err(error), count)),
-                        // The cluster may be too old, or any one of the writes may be the reason.
-                        Err(_) => max_count = 1,
-                    }
-                }
-                _ => {
-                    let reply = self.request(first.clone()).await;
-                    replies.extend(repeat_n(reply, if first.is_write() { 1 } else { run.len() }));
-                }
-            }
-            run = &run[replies.len() - start..];
-        }
     }
 
     async fn request_batch(&self, batch: Vec<Request>, attempts: &mut Attempts) -> Result<Vec<Outcome>> {
@@ -223,36 +218,21 @@ impl Client {
     }
 }
 
-/// Returns how many leading requests fit into a pipeline.
-fn pipeline_length(requests: &[Request]) -> usize {
-    let mut bytes = 0;
-    let is_beyond_limit = |request| {
-        bytes += request_bytes(request);
-        bytes > MAX_PIPELINE_BYTES
-    };
-    requests.iter().position(is_beyond_limit).unwrap_or(requests.len())
-}
-
-/// Splits requests into batches that fit into a frame. A node runs a batch in any order, so none writes a key twice.
+/// Splits requests into batches that fit into a frame.
 fn split_into_batches(requests: Vec<Request>) -> Vec<Vec<Request>> {
     let mut batches: Vec<Vec<Request>> = Vec::new();
     let mut free_bytes = 0;
-    // The number of the batch that last wrote each key.
-    let mut written_in = BTreeMap::new();
     for request in requests {
         // Leave room for the send time and the age, which are added to each request later.
         let bytes = request_bytes(&request) + SEND_TIME_BYTES + AGE_BYTES;
-        let key = if request.is_write() { request.key().cloned() } else { None };
-        let is_repeated = key.as_ref().is_some_and(|key| written_in.get(key) == Some(&batches.len()));
         match batches.last_mut() {
-            Some(batch) if !is_repeated && bytes <= free_bytes && batch.len() < MAX_BATCH_KEYS => batch.push(request),
+            Some(batch) if bytes <= free_bytes && batch.len() < MAX_BATCH_KEYS => batch.push(request),
             _ => {
                 free_bytes = MAX_BATCH_BYTES;
                 batches.push(vec![request]);
             }
         }
         free_bytes = free_bytes.saturating_sub(bytes);
-        written_in.extend(key.map(|key| (key, batches.len())));
     }
     batches
 }
@@ -267,21 +247,6 @@ mod tests {
     use sloop_wire::types::{Key, Value};
 
     use super::*;
-
-    #[test]
-    fn batch_writes_no_key_twice() {
-        let put = |key: &str| {
-            Request::Put(Put {
-                key: Key::new(key).unwrap(),
-                value: Value::default(),
-                mode: WriteMode::Blind,
-                operation: None,
-                options: RequestOptions::default(),
-            })
-        };
-        let batches = split_into_batches(["a", "b", "a", "b", "c"].map(put).into());
-        assert_eq!(Vec::from_iter(batches.iter().map(Vec::len)), [2, 3]);
-    }
 
     #[tokio::test]
     async fn failed_key_reports_earlier_attempt_of_its_batch() {

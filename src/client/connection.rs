@@ -458,6 +458,10 @@ impl Connection {
         {
             return drop(responder.send(Err(ServerError::NotFinalized { needed: 4, active: 3 }.into())));
         }
+        // A node of sloop 0.4 would refuse a pipeline, but its failure would leave the outcome unknown.
+        if !self.remote.has_lookup && matches!(&request, ClientRequest::Single(request) if request.is_pipeline()) {
+            return drop(responder.send(Err(ServerError::NotFinalized { needed: 5, active: 4 }.into())));
+        }
         if let ClientRequest::Single(Request::ListKeys(list)) = &mut request {
             list.with_values &= self.welcome.features.contains(Features::LISTED_VALUES);
         }

@@ -24,6 +24,7 @@ mod search;
 mod operation;
 mod patch;
 mod update;
+mod runs;
 mod batch;
 mod scan;
 mod changes;

@@ -58,6 +58,29 @@ async fn repeated_linearizable_key_is_written_once_each_and_in_order() {
 }
 
 #[tokio::test]
+async fn repeated_ordinary_key_is_written_twice() {
+    let (_node, client) = start_node().await;
+    let written = client.put_many((0..200).map(|n| (["b", "a"][n % 2], n.to_string()))).await;
+    let mut dots: Vec<_> = written.into_iter().step_by(2).map(|written| written.unwrap().dot).collect();
+    dots.dedup();
+    assert_eq!(dots.len(), 2);
+    assert_eq!((value(&client, "a").await, value(&client, "b").await), (Some(b"199".to_vec()), Some(b"198".to_vec())));
+}
+
+#[tokio::test]
+async fn merged_patches_count_once_and_fail_alone() {
+    let (node, client) = start_node().await;
+    let add = |amount| ("k", crate::Patch::new().add("n", amount).set("last", amount.to_string()));
+    node.inject(Fault::DropResponse).await;
+    let written = client.patch_many((1..=100).map(add)).await;
+    assert_eq!(written[0].as_ref().unwrap().dot, written[99].as_ref().unwrap().dot);
+    let results = client.patch_many([1, i64::MAX - 100, 2, -3].map(add)).await;
+    assert_eq!(Vec::from_iter(results.iter().map(Result::is_ok)), [true, false, true, true]);
+    let entry = client.get("k").await.unwrap();
+    assert_eq!((entry.counters()["n"], &entry.fields()["last"][..]), (5_050, &b"-3"[..]));
+}
+
+#[tokio::test]
 async fn retried_batch_is_deduplicated() {
     let (node, client) = start_node().await;
     node.inject(Fault::DropResponse).await;

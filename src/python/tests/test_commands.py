@@ -246,24 +246,49 @@ def test_pipeline_orders_requests_for_one_key(client, key):
 def test_pipeline_on_a_linearizable_key_shares_rounds(client, key):
     key, pipeline = f"={key}", client.pipeline()
     for _ in range(1500):
-        pipeline.add(key).put(key, "0", if_absent=True).get(key)
-    results = pipeline.execute(raise_on_error=False)
-    added, rejected, entries = results[::3], results[1::3], results[2::3]
+        pipeline.add(key).get(key)
+    results = pipeline.execute()
+    added, entries = results[::2], results[1::2]
     assert [each.sum for each in added] == [int(entry.value) for entry in entries] == list(range(1, 1501))
-    assert [each.revision for each in added] == [each.revision for each in rejected] == [e.revision for e in entries]
-    assert all(isinstance(error, PreconditionFailed) and error.nothing_written for error in rejected)
+    assert [each.revision for each in added] == [entry.revision for entry in entries]
     assert added[0].quorum_report == client.add(key).quorum_report
     # The writes of one round have consecutive revisions, and a new round starts at the current time.
     assert added[9].revision - added[0].revision == 9
 
 
-def test_pipeline_isolates_invalid_and_large_requests(client, key):
+def test_pipeline_isolates_failed_and_large_requests(client, key):
     key, value = f"={key}", b"v" * 100_000
-    pipeline = client.pipeline().add(key).put(key, "x", context=WriteMode.SIBLING).add(key)
-    first, invalid, second = pipeline.execute(raise_on_error=False)
-    assert (first.sum, invalid.nothing_written, second.sum) == (1, True, 2)
+    with pytest.raises(sloop.PreconditionFailed, match="other writes"):
+        client.pipeline().add(key).put(key, "0", if_absent=True).add(key).execute()
+    with pytest.raises(sloop.ServerError, match="other writes"):
+        client.pipeline().add(key).put(key, "x", context=WriteMode.SIBLING).add(key).execute()
+    assert client.get(key).value == b"4"
     results = client.pipeline().put(key, value).touch(key, 60).get(key).get(key).delete(key).get(key).execute()
     assert [results[index].value for index in (2, 3, 5)] == [value, value, None]
+
+
+def test_pipeline_merges_the_puts_of_an_ordinary_key(client, key):
+    pipeline = client.pipeline()
+    for number in range(100):
+        pipeline.put(key, str(number))
+    *written, entry = pipeline.get(key).execute()
+    assert entry.values() == [b"99"] and len({each.context for each in written}) == 2
+    client.put(key, "late", context=written[0])
+    assert sorted(client.get(key).values()) == [b"99", b"late"]
+
+
+def test_pipeline_merges_the_patches_of_an_ordinary_key(client, key):
+    pipeline = client.pipeline()
+    for number in range(1, 101):
+        pipeline.patch(key, add={"n": number, "gone": 1}, set={"last": str(number)})
+    written = pipeline.patch(key, remove=["gone"]).execute()
+    assert written[0].context == written[99].context != written[100].context
+    for amount in 1, 2**63 - 100, 2, -3:
+        pipeline.patch(key, add={"n": amount})
+    with pytest.raises(sloop.ServerError, match="other writes"):
+        pipeline.execute()
+    entry = client.get(key)
+    assert (entry.counters, entry.fields) == ({b"n": 5050}, {b"last": b"100"})
 
 
 def test_pipeline_finishes_despite_errors(client, key):

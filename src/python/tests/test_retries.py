@@ -54,13 +54,24 @@ def test_pipeline_error_covers_all_writes(client, key):
 def test_pipeline_stops_for_a_key_after_an_unknown_outcome(proxied, proxy, key):
     key = f"={key}"
     proxy.faults.append(Fault(False, 201))
-    # A put with an operation ID is sent on its own.
-    pipeline = proxied.pipeline().put(key, "1").get(key).put(key, "2").put(key, "3", operation="own")
-    pipeline.add(f"{key}:count").add(f"{key}:count")
-    *errors, _, added = pipeline.execute(raise_on_error=False)
-    assert [error.nothing_written for error in errors] == [False, True, False, True] and added.sum == 2
-    assert str(errors[-1]).startswith("not sent")
+    pipeline = proxied.pipeline().put(key, "1").put(key, "2").add(f"{key}:count").add(f"{key}:count")
+    unknown, skipped, _, added = pipeline.execute(raise_on_error=False)
+    assert not unknown.nothing_written and skipped.nothing_written and added.sum == 2
     assert not proxied.get(key)
+
+
+def test_combined_writes_apply_once(proxied, proxy, key):
+    proxied.get(key)
+    proxy.faults.append(DROP_RESPONSE)
+    added = proxied.pipeline().add(f"={key}").add(f"={key}").execute()
+    assert [(each.sum, each.deduplicated) for each in added] == [(1, True), (2, True)]
+    proxy.faults.append(DROP_RESPONSE)
+    proxied.pipeline().patch(key, add={"n": 1}).patch(key, add={"n": 2}).execute()
+    assert proxied.get(key).counters == {b"n": 3}
+    proxy.faults.append(Fault(False, 201))
+    with pytest.raises(sloop.Error) as raised:
+        proxied.pipeline().add(f"={key}").add(f"={key}").execute()
+    assert not raised.value.nothing_written
 
 
 def test_failed_write_says_whether_it_may_take_effect(proxied, proxy, key):

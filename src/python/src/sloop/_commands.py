@@ -147,15 +147,15 @@ def patch(
             raise wrong_type(name, "a dict", argument)
     if remove is not None and (isinstance(remove, (str, bytes)) or not isinstance(remove, Iterable)):
         raise wrong_type("remove", "a list of names", remove)
-    changes = [_field_name(field) + wire.REMOVE_FIELD for field in remove or ()]
+    changes = [(_field_name(field), wire.REMOVE_FIELD) for field in remove or ()]
     size = 0
     for field, value in set.items() if set else ():
         data = to_bytes(f"the value of {field!r}", value, MAX_FIELDS_BYTES)
         size += len(data)
-        changes.append(_field_name(field) + wire.SET_FIELD + bytes32(data))
+        changes.append((_field_name(field), wire.SET_FIELD + bytes32(data)))
     for field, amount in add.items() if add else ():
         data = struct.pack("<q", to_int(f"the amount for {field!r}", amount, -(2**63), 2**63 - 1))
-        changes.append(_field_name(field) + wire.ADD_TO_FIELD + data)
+        changes.append((_field_name(field), wire.ADD_TO_FIELD + data))
     if not changes and ttl is None and expires_at is None:
         raise ArgumentError("the patch is empty: pass set, remove, add or ttl")
     if len(changes) > MAX_FIELDS:
@@ -164,7 +164,7 @@ def patch(
         raise ArgumentError(f"the fields have {size:,} bytes, but the limit is {MAX_FIELDS_BYTES:,}")
     request: Request[WriteResult] = _for_write(wire.PATCH, key, quorum, strict, operation, retry, timeout)
     request.mode = wire.CLEAR_TTL if ttl == math.inf else b"\0"
-    request.tail = wire.U32.pack(len(changes)) + b"".join(changes)
+    request.changes, request.tail = changes, wire.field_changes(changes)
     _set_expiry(request, ttl, expires_at)
     return request
 

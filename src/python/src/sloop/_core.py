@@ -173,6 +173,8 @@ def _missing_feature(request: Request[Any], features: int) -> str | None:
         return "clear the TTL of a key"
     if request.is_lookup and not features & wire.LOOKUP:
         return "look up a patch"
+    if request.kind == wire.PIPELINE and not features & wire.LOOKUP:
+        return "run a pipeline"
     if request.kind == wire.CHANGES and not features & wire.CHANGE_FEED:
         return "serve the change feed"
     return None
@@ -199,7 +201,7 @@ class Core:
     async def execute_all(self, requests: list[Request[Any]], raise_on_error: bool) -> list[Any]:
         """Executes requests concurrently, except that those for the same key run in order."""
         responses: list[Any] = [None] * len(requests)
-        by_key: defaultdict[bytes | int, Runs] = defaultdict(lambda: Runs(responses))
+        by_key: defaultdict[bytes | int, Runs] = defaultdict(lambda: Runs(responses, raise_on_error))
         for index, request in enumerate(requests):
             by_key[request.key or index].append(index, request)
         pending = list(by_key.values())
@@ -208,12 +210,12 @@ class Core:
             await self._run(calls)
             for runs, call in zip(pending, calls, strict=True):
                 if call.request.kind == wire.PIPELINE and isinstance(call.response, list):
-                    for request, response in zip(runs.requests, call.response, strict=False):
+                    for request, response in zip(runs.pending(), call.response, strict=False):
                         if isinstance(response, Error):
                             # This adds to the message whether anything was written.
                             _Call(request).prepare_retry(response)
                 runs.finish(call.request, call.response)
-            pending = [runs for runs in pending if runs.requests]
+            pending = [runs for runs in pending if not runs.is_done]
         for error in responses:
             if raise_on_error and isinstance(error, Error):
                 if error.nothing_written and any(map(_may_have_had_effect, requests, responses)):

@@ -3,7 +3,7 @@
 import functools
 import ipaddress
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -143,6 +143,11 @@ def handshake(token: bytes, core: int, features: int = 0) -> bytes:
     return MAGIC + bytes16(struct.pack("<HHQBH", VERSION, VERSION, features, 0, core) + bytes16(token))
 
 
+def field_changes(changes: Collection[tuple[bytes, bytes]]) -> bytes:
+    """Encodes the list of a patch, given the encoded name and change of each field."""
+    return U32.pack(len(changes)) + b"".join([name + change for name, change in changes])
+
+
 @dataclass(slots=True)
 class Request(Generic[T]):
     """A request whose response is a `T`. It holds the encoded parts of the body that are the same in every attempt."""
@@ -173,6 +178,8 @@ class Request(Generic[T]):
     """Whether a patch only looks for an earlier attempt, and is never applied."""
     strict_timeout: float | None = None
     """Makes a write strict, with at most this timeout, while the client looks for a majority."""
+    changes: Sequence[tuple[bytes, bytes]] = ()
+    """The encoded name and change of each field in the `tail` of a patch."""
 
     @property
     def is_linearizable(self) -> bool:

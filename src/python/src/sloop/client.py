@@ -254,7 +254,8 @@ class Pipeline(BasePipeline):
         If requests fail, the first error is raised once all have finished. Without `raise_on_error`, each error takes
         the place of its result instead. The `nothing_written` of a raised error covers the whole pipeline.
 
-        After a timeout or an unknown outcome, the later requests for the same key fail without being sent.
+        After a timeout or an unknown outcome, the later requests for the same key fail without being sent. To tell
+        them apart, each write of a repeated key takes a round trip without `raise_on_error`. With it, they share one.
         """
         return run(self._execute(raise_on_error))
 

@@ -132,6 +132,8 @@ points! {
         UnknownOperation "operation with an unknown outcome",
         RepeatedOperation "operation sent more than once",
         CheckedProgram "request with a program",
+        CheckedPipeline "pipeline with a reply",
+        CutPipeline "request that a pipeline has left out",
         CheckedVote "vote of an acceptor",
         CheckedLiveness "request that had to succeed",
         CheckedChangePage "complete page of changes",

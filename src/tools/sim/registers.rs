@@ -10,7 +10,7 @@ use sloop_wire::message::{
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key, OperationId, Value};
 
-use crate::checker::calls::plain_outcome;
+use crate::checker::calls::plain_outcomes;
 use crate::checker::counter;
 use crate::cluster::Env;
 use crate::programs::{self, KEY_PREFIX};
@@ -94,6 +94,8 @@ impl Registers {
             30..33 => Request::Get(Get::new(counter::key(self.adds))),
             33..45 => self.add_to_counter(&mut env.rng),
             45..55 => self.acquire_lock(&mut env.rng),
+            55..58 => self.pipeline_of_adds(&mut env.rng),
+            58..66 if key != self.keys[0] => self.random_pipeline(client, key, &mut env.rng),
             _ => self.random_write(client, key, &mut env.rng),
         };
         self.complete(client, request, env)
@@ -134,8 +136,8 @@ impl Registers {
         env: &mut Env,
     ) -> Option<FollowUp> {
         let key = request.key().expect("a linearizable request has a key");
-        let outcome = outcome.map(|outcome| plain_outcome(request, outcome));
-        let outcome = outcome.as_ref();
+        let outcomes = outcome.map(|outcome| plain_outcomes(request, outcome)).unwrap_or_default();
+        let outcome = outcomes.last();
         let revision = match outcome {
             Some(Ok(Reply::Read(found))) => Some(found.revision()),
             Some(Ok(Reply::Write(written))) => Some(written.revision()),
@@ -146,11 +148,13 @@ impl Registers {
             }
             _ => None,
         };
-        let is_refused = match outcome {
-            Some(Ok(Reply::Edit(edited))) => !edited.applied,
-            Some(Err(failure)) => !failure.may_have_written(),
-            _ => false,
+        let has_no_effect = |outcome: &Outcome| match outcome {
+            Ok(Reply::Edit(edited)) => !edited.applied,
+            Ok(Reply::Read(_)) => request.is_pipeline(),
+            Ok(_) => false,
+            Err(failure) => !failure.may_have_written(),
         };
+        let is_refused = outcome.is_some() && outcomes.iter().all(has_no_effect);
         let writer = &mut self.writers[client];
         // The refusal of a first attempt is not recorded, so the operation is over and its id must not be used again.
         let may_retry = request.operation().is_some() && (!is_refused || request.options().retry);
@@ -192,6 +196,25 @@ impl Registers {
             return programs::add_to_hash(&key, delta, rng);
         }
         edit_or_program(Edit::new(key, Change::Add(delta)), rng)
+    }
+
+    fn pipeline_of_adds(&mut self, rng: &mut SimRng) -> Request {
+        let key = counter::key(self.adds);
+        let mut requests = Vec::new();
+        while requests.len() < 3 && counter::key(self.adds) == key {
+            requests.push(self.add_to_counter(rng));
+        }
+        Request::Group(Group::pipeline(key, requests))
+    }
+
+    fn random_pipeline(&mut self, client: usize, key: Key, rng: &mut SimRng) -> Request {
+        let mut requests = vec![self.random_write(client, key.clone(), rng)];
+        for _ in 0..rng.between(1, 3) {
+            let key = key.clone();
+            let is_get = rng.per_mille(300);
+            requests.push(if is_get { Request::Get(Get::new(key)) } else { self.random_write(client, key, rng) });
+        }
+        Request::Group(Group::pipeline(key, requests))
     }
 
     fn acquire_lock(&mut self, rng: &mut SimRng) -> Request {

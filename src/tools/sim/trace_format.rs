@@ -59,7 +59,8 @@ pub(super) fn request(request: &Request) -> String {
         }
         Request::Group(group) => {
             let requests = joined(group.requests.iter().map(self::request));
-            format!("group {requests}{}{}", operation_id(request), options(group.options))
+            let kind = if group.is_pipeline { "pipeline" } else { "group" };
+            format!("{kind} {requests}{}{}", operation_id(request), options(group.options))
         }
         Request::Siblings(key) => format!("siblings {key}"),
         Request::Changes(changes) => format!("changes after {:?}", changes.cursor),

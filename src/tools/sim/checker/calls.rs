@@ -1,5 +1,7 @@
 //! Translates the requests and replies of a linearizable key into the terms of its sequential specification.
 
+use std::iter::zip;
+
 use sloop_checker::linearizable::{self as spec, Condition};
 use sloop_wire::message::{Change, Expiry, Outcome, Reply, Request, ServerError, SetCondition, WriteMode};
 use sloop_wire::types::{Key, Value};
@@ -18,9 +20,25 @@ pub(crate) fn text(value: &Value) -> String {
     programs::last_line(&String::from_utf8_lossy(value.as_bytes())).trim_end_matches('.').to_owned()
 }
 
+/// Returns the requests that count as operations: those of a pipeline, or else this one.
+pub(crate) fn operations(request: &Request) -> &[Request] {
+    if request.is_pipeline() { request.parts() } else { std::slice::from_ref(request) }
+}
+
+/// Returns the outcomes of the leading [`operations`] of a request. The others have had no effect.
+pub(crate) fn plain_outcomes(request: &Request, outcome: &Outcome) -> Vec<Outcome> {
+    match outcome {
+        Ok(Reply::Group(outcomes)) if request.is_pipeline() => {
+            assert!((1..=request.parts().len()).contains(&outcomes.len()), "a pipeline was answered with {outcomes:?}");
+            zip(request.parts(), outcomes).map(|(part, outcome)| plain_outcome(part, outcome)).collect()
+        }
+        _ => operations(request).iter().map(|part| plain_outcome(part, outcome)).collect(),
+    }
+}
+
 /// Translates the outcome of a program or a group into that of a plain edit. In the workload, a group is a get and an
 /// edit. If it is atomic, it behaves like an edit that returns the previous value.
-pub(crate) fn plain_outcome(request: &Request, outcome: &Outcome) -> Outcome {
+fn plain_outcome(request: &Request, outcome: &Outcome) -> Outcome {
     let outcomes = match outcome {
         Ok(Reply::Group(outcomes)) => outcomes,
         Ok(Reply::Edit(result)) if request.program().is_some() => return programs::equivalent_outcome(result),
@@ -68,6 +86,16 @@ pub(super) fn request(request: &Request) -> spec::Request {
 fn condition(key: &Key, mode: &WriteMode) -> Condition {
     let expected = mode.expected_revision(key).expect("clients send a key its own contexts");
     expected.map_or(Condition::Always, Condition::Revision)
+}
+
+/// Returns the revision that a reply reports, unless the key has no value.
+pub(super) fn revision(reply: &spec::Reply) -> Option<u64> {
+    match *reply {
+        spec::Reply::Read { revision, .. }
+        | spec::Reply::Written { revision, .. }
+        | spec::Reply::Refused { revision } => (revision > 0).then_some(revision),
+        spec::Reply::Found { .. } | spec::Reply::Omitted {} => None,
+    }
 }
 
 /// Returns the reply if it tells what the operation did.

@@ -37,7 +37,7 @@ pub(crate) struct History {
     pub have_clocks_stopped: bool,
     ring: Ring,
     keys: BTreeMap<Key, KeyLog>,
-    /// For each request in flight other than a listing, the index of its operation.
+    /// For each request in flight other than a listing, the index of its operation. Those of a pipeline are adjacent.
     in_flight: BTreeMap<CallId, usize>,
 }
 
@@ -58,6 +58,10 @@ struct Attempts {
     finished: u32,
     /// Number of times that the caller itself has sent the operation.
     calls: u32,
+    /// Whether the reply to a pipeline has left the operation out, so that no attempt may take effect.
+    is_left_out: bool,
+    /// Whether the operation starts a pipeline that has been answered.
+    starts_pipeline: bool,
 }
 
 /// A request whose client has received a reply, or has given up.
@@ -95,14 +99,20 @@ impl History {
     pub(super) fn on_invoked(&mut self, now: Instant, caller: CallId, request: &Request) {
         let Some(key) = request.key() else { return };
         let log = self.keys.entry(key.clone()).or_default();
+        let requests = calls::operations(request);
         let index = log.find(request).unwrap_or_else(|| {
-            let attempts = Attempts { id: request.operation().cloned(), ..Attempts::default() };
-            log.operations.push((begin(caller, now, log.action(request)), attempts));
-            log.operations.len() - 1
+            let mut id = request.operation().cloned();
+            for request in requests {
+                let attempts = Attempts { id: id.take(), ..Attempts::default() };
+                log.operations.push((begin(caller, now, log.action(request)), attempts));
+            }
+            log.operations.len() - requests.len()
         });
-        let attempts = &mut log.operations[index].1;
-        attempts.uncertain += 1;
-        attempts.calls += u32::from(!self.automatic_attempts.remove(&caller));
+        let is_automatic = self.automatic_attempts.remove(&caller);
+        for (_, attempts) in &mut log.operations[index..][..requests.len()] {
+            attempts.uncertain += 1;
+            attempts.calls += u32::from(!is_automatic);
+        }
         self.in_flight.insert(caller, index);
     }
 
@@ -117,7 +127,7 @@ impl History {
             }
             _ => false,
         };
-        let mut options = Options {
+        let options = Options {
             quorum: request.options().quorum,
             strict: request.options().strict,
             region: region.map(str::to_owned),
@@ -143,34 +153,52 @@ impl History {
         }
         let log = request.key().and_then(|key| self.keys.get_mut(key)).expect("every reply has a request");
         let index = self.in_flight.remove(&caller).expect("every reply has a request");
-        let (operation, attempts) = &mut log.operations[index];
         if let Some(Ok(Reply::Read(ReadResult { context, .. }) | Reply::Write(WriteResult { context, .. }))) = outcome {
-            log.contexts.entry(context.clone()).or_insert(operation.id);
+            log.contexts.entry(context.clone()).or_insert(log.operations[index].0.id);
         }
-        let mut result =
-            outcome.and_then(|outcome| attempts.on_reply(&operation.action, &calls::plain_outcome(request, outcome)));
-        if self.have_clocks_stopped
-            && let Some(checker::Outcome::Read { level, .. } | checker::Outcome::Fields { level, .. }) = &mut result
-        {
-            level.stale_ms = None;
-        }
-        attempts.finished += 1;
-        match (&operation.outcome, result) {
-            (checker::Outcome::Unknown, result) => {
-                // Attempts in different regions are not a local quorum of either.
-                if attempts.finished > 1 && operation.options.region != options.region {
-                    options.region = None;
+        let outcomes = outcome.map(|outcome| calls::plain_outcomes(request, outcome));
+        log.operations[index].1.starts_pipeline |= request.is_pipeline() && matches!(outcome, Some(Ok(_)));
+        let mut last_revision = 0;
+        let operations = &mut log.operations[index..][..calls::operations(request).len()];
+        for (position, (operation, attempts)) in operations.iter_mut().enumerate() {
+            let outcome = outcomes.as_ref().and_then(|outcomes| outcomes.get(position));
+            attempts.is_left_out |= outcomes.is_some() && outcome.is_none();
+            let mut result = outcome.and_then(|outcome| attempts.on_reply(&operation.action, outcome));
+            if self.have_clocks_stopped
+                && let Some(checker::Outcome::Read { level, .. } | checker::Outcome::Fields { level, .. }) = &mut result
+            {
+                level.stale_ms = None;
+            }
+            // The checker takes the operations of a pipeline for concurrent, and orders them by their revisions.
+            if let Some(checker::Outcome::Reply(reply)) = &result
+                && let Some(revision) = calls::revision(reply)
+                && revision < std::mem::replace(&mut last_revision, revision)
+            {
+                return fail_on_key(request.key(), format!("{} overtakes an earlier request", operation.action));
+            }
+            attempts.finished += 1;
+            match (&operation.outcome, result) {
+                (checker::Outcome::Unknown, Some(result)) if attempts.is_left_out => {
+                    return fail_on_key(request.key(), format!("{} was left out, but got {result}", operation.action));
                 }
-                operation.options = options;
-                operation.end = Timestamp(now.0);
-                operation.outcome = result.unwrap_or(checker::Outcome::Unknown);
-                Ok(())
+                (checker::Outcome::Unknown, result) => {
+                    let mut options = options.clone();
+                    // Attempts in different regions are not a local quorum of either.
+                    if attempts.finished > 1 && operation.options.region != options.region {
+                        options.region = None;
+                    }
+                    operation.options = options;
+                    operation.end = Timestamp(now.0);
+                    operation.outcome = result.unwrap_or(checker::Outcome::Unknown);
+                }
+                (first @ checker::Outcome::Reply(_), Some(second)) if *first != second => {
+                    let message = format!("{} got {first}, and its retry {second}", operation.action);
+                    return fail_on_key(request.key(), message);
+                }
+                _ => {}
             }
-            (first @ checker::Outcome::Reply(_), Some(second)) if *first != second => {
-                fail_on_key(request.key(), format!("{} got {first}, and its retry {second}", operation.action))
-            }
-            _ => Ok(()),
         }
+        Ok(())
     }
 
     /// Records a page as one operation for each key in its range that has no value on it.
@@ -221,7 +249,7 @@ impl History {
                     checker::Outcome::Written { retried, .. } => {
                         *retried = !is_single_patch && (attempts.uncertain > 0 || attempts.applied > 1);
                     }
-                    outcome @ checker::Outcome::Unknown if attempts.uncertain == 0 => {
+                    outcome @ checker::Outcome::Unknown if attempts.uncertain == 0 || attempts.is_left_out => {
                         *outcome = checker::Outcome::Rejected;
                     }
                     _ => {}
@@ -237,6 +265,8 @@ impl History {
         for (operation, attempts) in self.keys.values().flat_map(|log| &log.operations) {
             let is_unknown = operation.outcome == checker::Outcome::Unknown && attempts.uncertain > 0;
             coverage.hit(if is_unknown { CoveragePoint::UnknownOperation } else { CoveragePoint::CheckedOperation });
+            coverage.add_hits(CoveragePoint::CheckedPipeline, attempts.starts_pipeline.into());
+            coverage.add_hits(CoveragePoint::CutPipeline, attempts.is_left_out.into());
             coverage.add_hits(CoveragePoint::RepeatedOperation, (attempts.finished > 1).into());
             coverage.add_hits(CoveragePoint::CheckedLiveness, operation.options.must_succeed.into());
         }
@@ -248,7 +278,7 @@ impl KeyLog {
     fn find(&self, request: &Request) -> Option<usize> {
         let id = request.operation()?;
         self.operations.iter().rposition(|(operation, attempts)| {
-            attempts.id.as_ref() == Some(id) && operation.action == self.action(request)
+            attempts.id.as_ref() == Some(id) && operation.action == self.action(&calls::operations(request)[0])
         })
     }
 

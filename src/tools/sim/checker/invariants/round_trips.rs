@@ -122,8 +122,8 @@ impl RoundTrips {
         // The key may reject the operation number that the node has chosen, for example after a clock has jumped.
         let may_renumber = call.request.is_write() && call.request.operation().is_none();
         let is_forwarded = base.is_some_and(|base| base.proposer != call.node);
-        let asks_for_time =
-            calls::request(&call.request).ttl_ms().is_some() && !(is_forwarded && model.wrong_clocks.is_empty());
+        let has_ttl = calls::operations(&call.request).iter().any(|request| calls::request(request).ttl_ms().is_some());
+        let asks_for_time = has_ttl && !(is_forwarded && model.wrong_clocks.is_empty());
         let max_rounds = 1 + usize::from(!is_current || asks_for_time) + usize::from(may_renumber);
         if prepares + accepts <= max_rounds && !(is_cheap_read && accepts > 0) {
             return Ok(());

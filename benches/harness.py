@@ -1,6 +1,7 @@
 """What the benchmarks in Python share: servers, resource accounting, results and plots."""
 
 import argparse
+import ctypes
 import importlib.util
 import json
 import os
@@ -12,11 +13,13 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import date
 from pathlib import Path
 from statistics import median
+from typing import TypeVar
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src/tools/system-tests"))
 import launcher
@@ -25,6 +28,8 @@ ROOT = Path(__file__).resolve().parent.parent
 MIB = 1 << 20
 STARTUP_SECONDS = 600
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+LIBC = ctypes.CDLL(None)
+T = TypeVar("T")
 
 # The figures of every measurement, and their headings in tables and plots.
 METRICS = {
@@ -36,7 +41,7 @@ METRICS = {
 SLOOP_COLOR, PEER_COLOR = "#0072b2", "#d55e00"
 
 
-def positive(text):
+def positive(text: str) -> int:
     """Parses an option that has to be a positive integer."""
     if not text.isdecimal() or int(text) == 0:
         raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer")
@@ -57,11 +62,21 @@ def option_parser(description, port):
     return parser
 
 
-def require(programs):
+def require(programs: dict[str, str]) -> None:
     """Exits unless all of these programs, given with their Debian packages, are installed."""
     for program, package in programs.items():
         if not shutil.which(program):
             sys.exit(f"{program} is not on the PATH: install it (Debian package {package})")
+
+
+def prepare(options: argparse.Namespace) -> None:
+    """Exits unless nodes can be started, and makes signals end this script in a way that cleans up."""
+    require({"setpriv": "util-linux", "findmnt": "util-linux"})
+    options.sloop = options.sloop.absolute()
+    if not shutil.which(options.sloop):
+        sys.exit(f"{options.sloop} is not an executable: run `cargo build --release`, or pass --sloop")
+    for number in STOP_SIGNALS:
+        signal.signal(number, interrupt)
 
 
 def main(name, options, measure, report):
@@ -75,12 +90,7 @@ def main(name, options, measure, report):
     if options.report:
         results.load()
     else:
-        require({"setpriv": "util-linux", "findmnt": "util-linux"})
-        options.sloop = options.sloop.absolute()
-        if not shutil.which(options.sloop):
-            sys.exit(f"{options.sloop} is not an executable: run `cargo build --release`, or pass --sloop")
-        for number in STOP_SIGNALS:
-            signal.signal(number, interrupt)
+        prepare(options)
         with Workspace(options.dir) as workspace:
             results.start(options)
             measure(workspace, options, results)
@@ -139,7 +149,7 @@ class Process:
                 self.fail(f"has not started after {STARTUP_SECONDS} s")
             time.sleep(0.01)
 
-    def finish(self):
+    def finish(self) -> str:
         """Waits until the process has exited successfully, and returns its output."""
         if (status := self.child.wait()) != 0:
             self.fail(f"exited with status {status}")
@@ -154,14 +164,14 @@ class Process:
 class Workspace(ExitStack):
     """A temporary directory, and the processes that are stopped before it is removed."""
 
-    def __init__(self, parent):
+    def __init__(self, parent: Path) -> None:
         super().__init__()
         parent.mkdir(parents=True, exist_ok=True)
         if file_system(parent) in ("tmpfs", "ramfs"):
             sys.exit(f"{parent} is in memory, where fsync costs nothing: pass a directory on a disk as --dir")
         self.path = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="bench-", dir=parent))).absolute()
 
-    def spawn(self, name, command, env=None):
+    def spawn(self, name: str, command: Sequence[object], env: dict[str, str] | None = None) -> Process:
         process = Process(name, command, self.path / f"{name}.log", env or {})
         self.callback(process.stop)
         return process
@@ -178,9 +188,14 @@ def cpu_ticks(stat):
 
 def process_seconds(pid):
     """Returns the CPU time of a process and its children, such as an AOF rewrite."""
-    seconds = sum(cpu_ticks(Path(f"/proc/{pid}/stat").read_text())) / os.sysconf("SC_CLK_TCK")
+    # Ticks are too coarse for short measurements, but terminated children have no clock.
+    clock = ctypes.c_int()
+    if error := LIBC.clock_getcpuclockid(int(pid), ctypes.byref(clock)):
+        raise OSError(error, os.strerror(error))
+    seconds = time.clock_gettime(clock.value)
+    seconds += sum(cpu_ticks(Path(f"/proc/{pid}/stat").read_text())[2:]) / os.sysconf("SC_CLK_TCK")
     for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
-        with suppress(FileNotFoundError, ProcessLookupError):
+        with suppress(OSError):
             seconds += process_seconds(child)
     return seconds
 
@@ -194,7 +209,7 @@ class Cluster:
     ports: list[int]
     directories: list[Path]
 
-    def rss_mib(self):
+    def rss_mib(self) -> float:
         """Returns the resident memory of all nodes, or exits if one of them has died."""
         kib = 0
         for pid in self.pids:
@@ -204,11 +219,11 @@ class Cluster:
                 sys.exit(f"a node of {self.name} has died (process {pid})")
         return kib / 1024
 
-    def cpu_seconds(self):
+    def cpu_seconds(self) -> float:
         self.rss_mib()
         return sum(process_seconds(pid) for pid in self.pids)
 
-    def settle(self, seconds):
+    def settle(self, seconds: int) -> float:
         """Waits for at most `seconds` until the nodes are nearly idle, and returns their CPU time."""
         now = self.cpu_seconds()
         for _ in range(seconds * 4):
@@ -219,11 +234,14 @@ class Cluster:
         return now
 
 
-def start_sloop(workspace, options, nodes, cores=1):
-    """Starts a cluster with the default settings of `sloop serve`. Each node's Redis port is 2 above its port."""
+def start_sloop(
+    workspace: Workspace, options: argparse.Namespace, nodes: int, cores: int = 1, settings: Sequence[object] = ()
+) -> Cluster:
+    """Starts a cluster, with `settings` as options of `sloop serve`. Each node's Redis port is 2 above its port."""
     ports = [options.port + 10 * i for i in range(nodes)]
     addresses = [("127.0.0.1", port) for port in ports]
-    settings = ["--cores", cores, "--memory", "2GiB", "--log-level", "error"]
+    memory = [] if "--memory" in settings else ["--memory", "2GiB"]
+    settings = ["--cores", cores, "--log-level", "error", *memory, *settings]
     started = workspace.enter_context(launcher.cluster(options.sloop, workspace.path, addresses, *settings))
     for node in started:
         node.wait_until_ready()
@@ -231,7 +249,20 @@ def start_sloop(workspace, options, nodes, cores=1):
     return Cluster("sloop", pids, ports, [workspace.path / node.name for node in started])
 
 
-def alternate(rounds, items):
+def start_redis(workspace: Workspace, port: int, program: str, *settings: object) -> Cluster:
+    """Starts Redis or Valkey with two replicas on the next ports. All three fsync every write."""
+    pids = []
+    for node in range(3):
+        (directory := workspace.path / str(node)).mkdir()
+        words = [program, "--bind", "127.0.0.1", "--port", port + node, "--dir", directory, "--save", "", *settings]
+        words += ["--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", 0]
+        process = workspace.spawn(f"{program}-{node}", words + (["--replicaof", "127.0.0.1", port] if node else []))
+        process.wait_for("Finished with success" if node else "Ready to accept connections")
+        pids.append(process.pid)
+    return Cluster(program.removesuffix("-server").capitalize(), pids, [port], [workspace.path])
+
+
+def alternate(rounds: int, items: Sequence[T]) -> Iterator[tuple[int, T]]:
     """Yields each round's number with each item. Every other round is reversed, which cancels out a steady drift."""
     for number in range(1, rounds + 1):
         for item in items if number % 2 else reversed(items):
@@ -249,7 +280,7 @@ def describe_machine(directory):
     }
 
 
-def format_number(value):
+def format_number(value: float) -> str:
     """Formats a number with three significant digits."""
     rounded = float(f"{value:.3g}")
     return f"{rounded:,.0f}" if rounded >= 100 else f"{rounded:#.3g}"

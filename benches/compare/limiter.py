@@ -20,7 +20,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 sys.dont_write_bytecode = True
 
 import harness  # noqa: E402
-from sessions import CONNECTIONS, command  # noqa: E402
+from resp import command  # noqa: E402
+from sessions import CONNECTIONS  # noqa: E402
 
 KEYS_PER_CONNECTION = 10
 ENTRIES = 100

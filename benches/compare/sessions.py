@@ -32,6 +32,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 sys.dont_write_bytecode = True
 
 import harness  # noqa: E402
+import resp  # noqa: E402
+from resp import bulk, command  # noqa: E402
 
 CONNECTIONS = 48
 VALUE_BYTES = 300
@@ -69,18 +71,18 @@ METRICS = {
 REPLY = re.compile(rb"\$\d+\r\n.*\r\n|\*2\r\n.*\r\n.*\r\n|(?:[-+:]|\$-).*\r\n")
 
 
-def bulk(data):
-    return b"$%d\r\n%s\r\n" % (len(data), data)
-
-
-def command(*words):
-    return b"*%d\r\n" % len(words) + b"".join(map(bulk, words))
-
-
 def connect(workspace, port):
-    stream = workspace.enter_context(socket.create_connection(("127.0.0.1", port)))
-    stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    stream = resp.connect(workspace, port)
+    stream.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
     return stream
+
+
+def receive(stream):
+    """Returns some data, and the time at which the kernel received it, even if the generator was paused then."""
+    data, ancillary, _, _ = stream.recvmsg(65536, socket.CMSG_SPACE(TIMESPEC.size))
+    # The first replies may precede the kernel's timestamps, but they belong to the warm-up.
+    seconds, nanoseconds = TIMESPEC.unpack(ancillary[0][2]) if ancillary else (time.time(), 0)
+    return data or sys.exit("a server has closed its connection"), seconds + nanoseconds / 1e9
 
 
 class Load:
@@ -93,7 +95,6 @@ class Load:
         self.selector, self.connections = selectors.DefaultSelector(), []
         for number in range(CONNECTIONS):
             stream = connect(workspace, ports[number % len(ports)])
-            stream.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
             self.connections.append((stream, deque(), bytearray()))
             self.selector.register(stream, selectors.EVENT_READ, self.connections[-1])
         self.sent, self.failed, self.started_at = [0] * len(STEPS), 0, time.monotonic()
@@ -120,15 +121,13 @@ class Load:
     def receive(self, latencies):
         for ready, _ in self.selector.select(0):
             stream, pending, buffer = ready.data
-            data, ancillary, _, _ = stream.recvmsg(65536, socket.CMSG_SPACE(TIMESPEC.size))
-            buffer += data or sys.exit("a server has closed its connection")
-            # The first replies may precede the kernel's timestamps, but they belong to the warm-up.
-            seconds, nanoseconds = TIMESPEC.unpack(ancillary[0][2]) if ancillary else (time.time(), 0)
+            data, received_at = receive(stream)
+            buffer += data
             while reply := REPLY.match(buffer):
                 sent_at, expected = pending.popleft()
                 self.failed += not buffer.startswith(expected)
                 if sent_at:
-                    latencies.append(seconds + nanoseconds / 1e9 - sent_at)
+                    latencies.append(received_at - sent_at)
                 del buffer[: reply.end()]
 
     def run(self, seconds):
@@ -138,25 +137,15 @@ class Load:
             if now - self.last_active > MAX_PAUSE_SECONDS:
                 self.started_at += now - self.last_active
             self.last_active = now
-            self.receive(latencies)
             for step, (name, age) in enumerate(STEPS):
                 while self.started_at + age + self.sent[step] / self.rate <= now:
+                    # An unread reply would get the timestamp of the next one on its connection.
+                    self.receive(latencies)
                     self.send(name, self.sent[step])
                     self.sent[step] += 1
+            self.receive(latencies)
             time.sleep(0.001)
         return sorted(latencies) or sys.exit(f"there was no reply for {seconds} s")
-
-
-def start_peer(workspace, options, program):
-    port, pids = options.port + 30, []
-    for node in range(3):
-        (directory := workspace.path / str(node)).mkdir()
-        words = [program, "--bind", "127.0.0.1", "--port", port + node, "--dir", directory, "--save", ""]
-        words += ["--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", 0]
-        process = workspace.spawn(f"{program}-{node}", words + (["--replicaof", "127.0.0.1", port] if node else []))
-        process.wait_for("Finished with success" if node else "Ready to accept connections")
-        pids.append(process.pid)
-    return harness.Cluster(program.removesuffix("-server").capitalize(), pids, [port], [workspace.path])
 
 
 def written_kib(cluster):
@@ -165,7 +154,7 @@ def written_kib(cluster):
 
 
 def measure_round(options, cluster, load):
-    seconds = 1 if options.quick else ROUND_SECONDS
+    seconds = 1 if options.quick else options.seconds
     cpu_seconds, kib, started = cluster.cpu_seconds(), written_kib(cluster), load.sent[0]
     latencies = load.run(seconds)
     sessions = load.sent[0] - started
@@ -183,7 +172,7 @@ def measure_round(options, cluster, load):
 def start(workspace, options, program):
     """Starts sloop or another server, and returns it with the Redis ports that accept writes."""
     if program != "sloop":
-        cluster = start_peer(workspace, options, program)
+        cluster = harness.start_redis(workspace, options.port + 30, program)
         return cluster, cluster.ports
     cluster = harness.start_sloop(workspace, options, nodes=3)
     return cluster, [port + 2 for port in cluster.ports]
@@ -199,12 +188,13 @@ def send_pipelines(workspace, ports, key, seconds, waits):
     latencies, failed = [], 0
     for port in ports:
         stream, end = connect(workspace, port), time.monotonic() + seconds / len(ports)
-        while (sent_at := time.monotonic()) < end:
+        while time.monotonic() < end:
+            data, count, sent_at = b"", len(latencies) * PIPELINE_DEPTH, time.time()
             stream.sendall(request)
-            data, count = b"", len(latencies) * PIPELINE_DEPTH
             while data.count(b"\n") < PIPELINE_DEPTH + (4 if waits else 0):
-                data += stream.recv(65536) or sys.exit("a server has closed its connection")
-            latencies.append(time.monotonic() - sent_at)
+                part, received_at = receive(stream)
+                data += part
+            latencies.append(received_at - sent_at)
             last = b"\n:%d\r\n" % (count + PIPELINE_DEPTH)
             failed += not data.startswith(b":%d\r\n" % (count + 1)) or last not in data or b"-" in data
     return latencies, failed
@@ -216,11 +206,11 @@ def measure_pipelines(workspace, options, program):
     waits, seconds = program != "sloop", 1 if options.quick else PIPELINE_SECONDS
     # A new replica acknowledges nothing until it has rewritten its AOF.
     send_pipelines(workspace, ports, b"warm-up", 1, waits)
-    cpu_seconds, started_at = cluster.settle(5), time.monotonic()
+    cpu_seconds = cluster.settle(5)
     latencies, failed = send_pipelines(workspace, ports, b"counter", seconds, waits)
     count = len(latencies) * PIPELINE_DEPTH
     return cluster.name, {
-        "ops_per_second": count / (time.monotonic() - started_at),
+        "ops_per_second": count / sum(latencies),
         "p99_ms": sorted(latencies)[len(latencies) * 99 // 100] * 1000,
         "cpu_us": (cluster.cpu_seconds() - cpu_seconds) * 1e6 / count,
         "failed": failed,
@@ -232,7 +222,7 @@ def warm_up(workspace, options, program):
     is_sloop = program == "sloop"
     cluster, ports = start(workspace, options, program)
     load = Load(workspace, ports, options.rate, waits=not is_sloop)
-    load.run(LIFETIME_SECONDS + (COLLECTION_SECONDS if is_sloop and not options.quick else 0))
+    load.run(LIFETIME_SECONDS + (COLLECTION_SECONDS if is_sloop and not (options.quick or options.cold) else 0))
     return cluster, load
 
 
@@ -268,8 +258,11 @@ def report(results):
 
 def main():
     parser = harness.option_parser(__doc__, port=18600)
-    parser.add_argument("--rate", type=harness.positive, default=1000, help="new sessions per second (default: 1000)")
-    parser.add_argument("--only-pipelines", action="store_true", help="leave out the sessions")
+    add = parser.add_argument
+    add("--rate", type=harness.positive, default=1000, help="new sessions per second (default: 1000)")
+    add("--seconds", type=harness.positive, default=ROUND_SECONDS, help="per round of sessions (default: %(default)s)")
+    add("--cold", action="store_true", help="do not wait until sloop removes keys, which understates its costs")
+    add("--only-pipelines", action="store_true", help="leave out the sessions")
     harness.main("sessions", parser.parse_args(), measure, report)
 
 

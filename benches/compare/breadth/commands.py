@@ -93,7 +93,9 @@ def sized_rows(size: str, elements: int, count: int) -> Iterator[Row]:
         "zrange": (sets, lambda key, i: [["ZRANGE", key, 0, 9, "REV", "WITHSCORES"]]),
     }
     for name, (fill, step) in table.items():
-        yield against_redis(f"{name}/{size}/redis", Load(step, count, fill=fill))
+        # Reads are so cheap that what the servers still do for the fill would outweigh a few of them.
+        is_write = name in ("expire", "append", "multi", "zincrby")
+        yield against_redis(f"{name}/{size}/redis", Load(step, count if is_write else 10_000, fill=fill))
 
 
 def session_memory(server: Nodes | Redis, seconds: float) -> float:
@@ -137,6 +139,6 @@ ROWS = [
         unit="MiB",
         rounds=1,
     ),
-    *sized_rows("small", elements=5, count=3000),
+    *sized_rows("small", elements=5, count=2000),
     *sized_rows("large", elements=1000, count=500),
 ]

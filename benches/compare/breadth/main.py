@@ -58,7 +58,7 @@ def measure(rows: list[Row], servers: Servers) -> list[Row]:
         except (WrongResult, resp.ErrorReply, sloop.Error) as error:
             sys.exit(f"{rows[0].group} ({job.name}) failed: {error}")
         except subprocess.CalledProcessError as error:
-            sys.exit(f"{rows[0].group} ({job.name}) failed: {error.stderr.decode()}")
+            sys.exit(f"{rows[0].group} ({job.name}) failed: {error.stderr.decode()}{error.stdout[-1000:]!r}")
     missed = []
     for row in rows:
         measured, floor = median(figures[row.job]), median(figures[row.floor])

@@ -15,7 +15,7 @@ from servers import Meter, Nodes, Servers, prefix_of
 SIZES = {"small": 100, "large": 100_000}
 FIELDS = {"small": 5, "large": 900}
 # A process for each key is so slow that the CLI gets fewer of them.
-MAX_PROCESSES = 20
+MAX_PROCESSES = 8
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class Operation:
 def operations(size: str) -> dict[str, Operation]:
     old, new = b"o" * SIZES[size], b"n" * SIZES[size]
     fields = {f"field{i}": f"value{i:015}" for i in range(FIELDS[size])}
-    few, many = (300, 5000) if size == "small" else (40, 100)
+    few, many = (100, 3000) if size == "small" else (20, 50)
     table = {
         "put": Operation("put", few, None, new, (new,)),
         "get": Operation("get", few, old, old),

@@ -4,7 +4,7 @@ import struct
 
 import pytest
 
-from sloop import Ring, RingNode, Unavailable, _commands
+from sloop import ProtocolError, Ring, RingNode, Unavailable, _commands
 from sloop import _protocol as wire
 from sloop._config import Address
 from sloop._hashing import core_of, partition_of, seahash
@@ -22,6 +22,20 @@ def test_hashes_match_the_specification():
         934,
     ]
     assert core_of(900, 42, 7) == 0
+
+
+def test_siblings_with_fields_decode_and_reject_every_truncation():
+    header = struct.pack("<QQQQ", 7, 8, 2000, 3000)
+    names = [b"\x01" + wire.bytes16(b"apples"), b"\x00", b"\x02" + wire.bytes16(b"visits")]
+    data = wire.U32.pack(3) + b"".join(header + name + wire.bytes32(b"12") for name in names)
+    reader = wire.Reader(data + b"\x2a")
+    siblings = reader.named_siblings()
+    assert [(it.field, it.is_counter) for it in siblings] == [(b"apples", False), (None, False), (b"visits", True)]
+    assert {(it.value, it.dot, it.written_at, it.expires_at) for it in siblings} == {(b"12", (7, 8), 2, 3)}
+    assert reader.u8() == 42
+    for length in range(len(data)):
+        with pytest.raises(ProtocolError, match="truncated"):
+            wire.Reader(data[:length]).named_siblings()
 
 
 def open_session(in_flight=100):

@@ -120,6 +120,8 @@ _SEND_TIME = struct.Struct("<IH")
 _DOT = struct.Struct("<QQ")
 _READ = struct.Struct("<9sI")
 _SIBLING = struct.Struct("<QQQQI")
+# Up to the length of the name, which only a field has.
+_NAMED_SIBLING = struct.Struct("<QQQQBH")
 _WRITE = struct.Struct("<9s?QQQQI")
 _EDIT = struct.Struct("<9sBqQQ")
 _ERROR = struct.Struct("<HQQ")
@@ -342,7 +344,7 @@ class Reader:
     def entry(self) -> Entry:
         report, length = self.unpack(_READ)
         context = self.take(length)
-        siblings = self.list_of(self.named_sibling if report[4] & _HAS_FIELDS else self.sibling)
+        siblings = self.named_siblings() if report[4] & _HAS_FIELDS else self.list_of(self.sibling)
         names = self.list_of(self.text16) if report[4] & _HAS_NAMES else []
         fields_expire_at = self.u64() / 1000 if report[4] & _HAS_KEY_TTL else None
         return Entry(siblings, context, _quorum_report(report, False), names, fields_expire_at)
@@ -351,9 +353,26 @@ class Reader:
         actor, counter, written_ms, expires_ms, length = self.unpack(_SIBLING)
         return Sibling(self.take(length), Dot(actor, counter), written_ms / 1000, expires_ms / 1000 or None)
 
-    def named_sibling(self) -> Sibling:
-        dot, written_at, expires_at, field = self.dot(), self.u64() / 1000, self.u64() / 1000 or None, self.field()
-        return Sibling(self.bytes32(), dot, written_at, expires_at, *field)
+    def named_siblings(self) -> list[Sibling]:
+        """Reads the siblings of a key with fields. There may be thousands, so the loop calls no other method."""
+        count = self.u32()
+        siblings, data, offset = [], self._data, self._offset
+        try:
+            for _ in range(count):
+                actor, counter, written_ms, expires_ms, kind, length = _NAMED_SIBLING.unpack_from(data, offset)
+                offset += _NAMED_SIBLING.size
+                if kind:
+                    name, offset = data[offset : offset + length], offset + length
+                else:
+                    name, offset = None, offset - U16.size
+                start = offset + U32.size
+                offset = start + U32.unpack_from(data, offset)[0]
+                dot, expires_at = Dot(actor, counter), expires_ms / 1000 or None
+                siblings.append(Sibling(data[start:offset], dot, written_ms / 1000, expires_at, name, kind == _COUNTER))
+        except struct.error:
+            raise self._truncated(offset + _NAMED_SIBLING.size - self._offset) from None
+        self.take(offset - self._offset)
+        return siblings
 
     def field(self) -> tuple[bytes | None, bool]:
         kind = self.u8()

@@ -99,6 +99,8 @@ class Load:
             self.selector.register(stream, selectors.EVENT_READ, self.connections[-1])
         self.sent, self.failed, self.started_at = [0] * len(STEPS), 0, time.monotonic()
         self.last_active = self.started_at
+        # Until when each session is sure to exist. Pauses of the generator can delay a command beyond that.
+        self.exists_until = {}
 
     def send(self, name, session):
         scrambled = session * 0x9E3779B97F4A7C15 % 2**64
@@ -109,6 +111,11 @@ class Load:
             b"GET": ([], bulk(value)),
             b"EXPIRE": ([ttl], b":1"),
         }[name]
+        now = time.monotonic()
+        if name != b"SET" and now > self.exists_until[session]:
+            reply = b""
+        elif name != b"GET":
+            self.exists_until[session] = now + TTL_SECONDS - 1
         stream, pending, _ = self.random.choice(self.connections)
         request = command(name, key, *arguments)
         if self.waits and name != b"GET":
@@ -125,7 +132,9 @@ class Load:
             buffer += data
             while reply := REPLY.match(buffer):
                 sent_at, expected = pending.popleft()
-                self.failed += not buffer.startswith(expected)
+                if not buffer.startswith(expected):
+                    print(f"expected {expected[:20]}, but received {reply[0][:200]}", file=sys.stderr)
+                    self.failed += 1
                 if sent_at:
                     latencies.append(received_at - sent_at)
                 del buffer[: reply.end()]
@@ -142,6 +151,8 @@ class Load:
                     # An unread reply would get the timestamp of the next one on its connection.
                     self.receive(latencies)
                     self.send(name, self.sent[step])
+                    if step == len(STEPS) - 1:
+                        del self.exists_until[self.sent[step]]
                     self.sent[step] += 1
             self.receive(latencies)
             time.sleep(0.001)

@@ -109,9 +109,12 @@ impl Limits {
     fn check(&self, lua: &Lua) -> mlua::Result<()> {
         let Clocks { monotonic_time, cpu_time } = self.clocks;
         self.checks.set(self.checks.get().saturating_sub(1));
-        if monotonic_time() > self.earliest_deadline.get() && cpu_time() > self.cpu_deadline.get() {
-            self.start_slice(cpu_time(), LAST_SLICE);
-            if self.is_in_last_slice.replace(true) || lua.used_memory() > MAX_IDLE_BYTES {
+        if monotonic_time() > self.earliest_deadline.get() {
+            // Time is left if the thread was descheduled. Reading the CPU time is too slow to repeat in every check.
+            let used = cpu_time();
+            let left = self.cpu_deadline.get().checked_sub(used);
+            self.start_slice(used, left.unwrap_or(LAST_SLICE));
+            if left.is_none() && (self.is_in_last_slice.replace(true) || lua.used_memory() > MAX_IDLE_BYTES) {
                 self.checks.set(0);
             }
         }

@@ -28,7 +28,8 @@ pub(crate) fn translate(mut source: &[u8]) -> Vec<u8> {
                 let line = || comment.iter().take_while(|byte| !matches!(byte, b'\r' | b'\n')).count();
                 2 + long_bracket_len(comment).unwrap_or_else(line)
             }
-            (None, [b'%', ..]) => {
+            // A divisor that starts with such a digit is never the integer 0.
+            (None, [b'%', divisor @ ..]) if !matches!(divisor.trim_ascii_start(), [b'1'..=b'9', ..]) => {
                 out.extend_from_slice(b"%__divisor^");
                 source = &source[1..];
                 continue;

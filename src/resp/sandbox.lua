@@ -110,8 +110,9 @@ end
 for _, name in ipairs({ "ceil", "floor" }) do
   local round = math[name]
   numbers[name] = function(x)
-    x = as_number(x)
-    return with_sign_of(x, round(x))
+    if not math_type(x) then x = as_number(x) end
+    local result = round(x)
+    return result ~= 0 and result or with_sign_of(x, result)
   end
 end
 
@@ -134,6 +135,8 @@ function numbers.pow(x, exponent) return as_number(x) ^ as_number(exponent) end
 for _, name in ipairs({ "min", "max" }) do
   local choose = math[name]
   numbers[name] = function(best, ...)
+    local other = ...
+    if math_type(best) and math_type(other) and select("#", ...) == 1 then return choose(best, other) end
     local others = { ... }
     best = as_number(best)
     for index = 1, select("#", ...) do best = choose(best, as_number(others[index])) end
@@ -170,6 +173,7 @@ function strings.sub(text, first, last) return string.sub(as_string(text), as_in
 
 function strings.byte(text, first, last)
   first = as_integer(first, 1)
+  if last == nil and type(text) == "string" then return string.byte(text, first) end
   local part = strings.sub(text, first, as_integer(last, first))
   return string.byte(part, 1, check_length(#part))
 end

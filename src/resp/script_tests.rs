@@ -150,3 +150,15 @@ fn script_cannot_outlast_its_time() {
         assert!(reply.starts_with("-UNSUPPORTED") && CLOCK_READS.get() < 100, "{source}: {reply}");
     }
 }
+
+#[test]
+fn descheduled_script_is_not_stopped() {
+    thread_local! {
+        static CPU_READS: Cell<u32> = const { Cell::new(0) };
+    }
+    let monotonic_time = || Duration::from_secs(1) * (CLOCK_READS.replace(CLOCK_READS.get() + 1) / 100);
+    let cpu_time = || Duration::from_micros(1) * CPU_READS.replace(CPU_READS.get() + 1);
+    let runner = &mut ProgramRunner::new(Clocks { monotonic_time, cpu_time });
+    assert_eq!(eval(runner, &mut Client::new(1), "EVAL", "for i = 1, 128000 do end return 1", NOW), ":1");
+    assert!(CLOCK_READS.get() >= 1_000 && CPU_READS.get() < 50, "{} reads of the CPU time", CPU_READS.get());
+}

@@ -80,8 +80,10 @@ pub(crate) struct DedupTable {
     /// The entries in `oldest..next` are live. Numbers start at 1.
     oldest: u64,
     next: u64,
-    /// For each bucket, the low 32 bits of the number of its newest entry.
+    /// For each bucket, the low 32 bits of the number of its newest entry. Empty until the first entry is added,
+    /// because many workloads never add one.
     buckets: Vec<u32>,
+    bucket_count: usize,
     /// The fingerprints and buckets of the newest entries, which are not in a chain yet.
     unindexed_entries: Vec<(u64, usize)>,
     /// The ages of the entries, oldest first.
@@ -123,7 +125,8 @@ impl DedupTable {
             base: 1,
             oldest: 1,
             next: 1,
-            buckets: vec![0; (capacity as usize / 8 * 7).max(1)],
+            buckets: Vec::new(),
+            bucket_count: (capacity as usize / 8 * 7).max(1),
             unindexed_entries: Vec::with_capacity(MAX_UNINDEXED),
             batches: VecDeque::new(),
             unsynced_records: VecDeque::new(),
@@ -224,6 +227,9 @@ impl DedupTable {
         self.unindexed_entries.push((fingerprint, bucket));
         if self.chunks.back().is_none_or(|chunk| chunk.len() == CHUNK_ENTRIES) {
             self.chunks.push_back(Vec::with_capacity(CHUNK_ENTRIES));
+            if self.buckets.is_empty() {
+                self.buckets = vec![0; self.bucket_count];
+            }
         }
         let last = self.chunks.len() - 1;
         self.chunks[last].push(Entry { fingerprint, logical_time, by, previous: 0 });
@@ -286,7 +292,7 @@ impl DedupTable {
     /// Returns the fingerprint and the bucket of an operation.
     fn fingerprint_and_bucket(&self, key: KeyHash, operation: OperationHash) -> (u64, usize) {
         let [fingerprint, hash] = self.hashers.each_ref().map(|hasher| hasher.hash(&(key, operation)));
-        (fingerprint, (((hash >> 32) * self.buckets.len() as u64) >> 32) as usize)
+        (fingerprint, (((hash >> 32) * self.bucket_count as u64) >> 32) as usize)
     }
 }
 

@@ -12,10 +12,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fs, io};
 
-use fjall::{AbstractTree, Database, DatabaseBuilder, Keyspace, KvSeparationOptions, Slice};
+use fjall::{AbstractTree, Database, DatabaseBuilder, Keyspace, KvPair, KvSeparationOptions, Slice};
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 use lsm_tree::compaction::{MoveDown, PullDown};
 use lsm_tree::file::{BLOBS_FOLDER, CURRENT_VERSION_FILE, TABLES_FOLDER};
+use lsm_tree::merge::Merger;
+use lsm_tree::mvcc_stream::MvccStream;
 use lsm_tree::table::block::Header;
 use lsm_tree::table::block::decoder::ParsedItem;
 use lsm_tree::table::filter::standard_bloom::{Builder as BloomBuilder, StandardBloomFilterReader};
@@ -45,6 +47,9 @@ const READER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// fjall recomputes its watermark whenever this many snapshots have been closed.
 const SNAPSHOTS_PER_WATERMARK: usize = 10_000;
 
+/// Size of the block cache for garbage collection, which reads each data block only a few times.
+const GARBAGE_CACHE_BYTES: u64 = 1024 * 1024;
+
 /// The sizes of the files that a merge has replaced and written.
 pub(super) struct Merged {
     pub(super) input_bytes: u64,
@@ -62,6 +67,8 @@ pub(super) struct TableFilters {
 
 struct TableFilter {
     table: Table,
+    /// A second handle to the table, which uses the block cache for garbage collection.
+    garbage_handle: OnceLock<Table>,
     keys: KeyRange,
     bytes: u64,
     /// Whether the filter fits into the budget.
@@ -85,6 +92,7 @@ impl TableFilter {
     fn read(table: &Table, may_pin: bool) -> TableFilter {
         TableFilter {
             table: table.clone(),
+            garbage_handle: OnceLock::new(),
             keys: table.metadata.key_range.clone(),
             bytes: table.filter_size().into(),
             may_pin,
@@ -201,6 +209,12 @@ fn read_filter_index(table: &Table) -> Option<Box<[FilterPartition]>> {
     Some(partitions.into())
 }
 
+/// Creates the block cache for garbage collection. fjall caches every block that it reads, and keeps it even after its
+/// table is deleted, so dead keys would otherwise fill the main cache however little live data there is.
+pub(super) fn garbage_cache() -> Arc<Cache> {
+    Arc::new(Cache::with_capacity_bytes(GARBAGE_CACHE_BYTES))
+}
+
 /// Returns a builder for a database without background threads. fjall's own worker would compact whether or not the
 /// output fits on the disk, and exit at its first error.
 pub(super) fn database_builder(path: &Path) -> DatabaseBuilder<Database> {
@@ -307,16 +321,17 @@ pub(super) fn remove_files(data: &Keyspace) -> fjall::Result<()> {
 
 impl Tree {
     /// Reads a value like `Keyspace::get`, but from our own list of tables, because fjall locks its list during fsyncs.
-    /// All writes are ingested, so fjall's memtable is empty.
-    pub(super) fn read_value(&self, key: &[u8]) -> fjall::Result<Option<Slice>> {
+    /// All writes are ingested, so fjall's memtable is empty. `is_garbage` selects the block cache.
+    pub(super) fn read_value(&self, key: &[u8], is_garbage: bool) -> fjall::Result<Option<Slice>> {
         let Some(filters) = self.generation.filters.get() else { return self.data.get(key) };
         let hash = BloomBuilder::get_hash(key);
         for filter in filters.tables_of(key) {
             filter.pin();
+            let table = || if is_garbage { self.garbage_handle(filter) } else { Ok(&filter.table) };
             let entry = match filters.may_contain(filter, key, hash) {
                 Some(false) => None,
                 Some(true) => {
-                    let next = filter.table.range(Slice::from(key)..).next().transpose()?;
+                    let next = table()?.range(Slice::from(key)..).next().transpose()?;
                     next.filter(|entry| *entry.key.user_key == *key)
                 }
                 None => filter.table.get(key, SeqNo::MAX, hash)?,
@@ -329,6 +344,45 @@ impl Tree {
             };
         }
         Ok(None)
+    }
+
+    /// Iterates over a range of `tables` that has no blobs, with the block cache for garbage collection.
+    pub(super) fn read_garbage_range(
+        &self,
+        tables: &TableFilters,
+        (start, end): (Bound<Vec<u8>>, Bound<Vec<u8>>),
+    ) -> fjall::Result<impl Iterator<Item = fjall::Result<KvPair>>> {
+        let bounds = (start.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice));
+        let mut sources = Vec::new();
+        for table in tables.runs.iter().flatten().filter(|table| table.keys.overlaps_with_bounds(&bounds)) {
+            sources.push(self.garbage_handle(table)?.range((bounds.0.map(Slice::from), bounds.1.map(Slice::from))));
+        }
+        let entries = MvccStream::new(Merger::new(sources));
+        let live = entries.filter(|entry| !entry.as_ref().is_ok_and(|entry| entry.key.is_tombstone()));
+        Ok(live.map(|entry| entry.map(|entry| (entry.key.user_key, entry.value)).map_err(fjall::Error::from)))
+    }
+
+    /// Returns the handle through which garbage collection reads a table. A second handle duplicates the top-level
+    /// index, which is not worth it in a store that is too large even for its filters.
+    fn garbage_handle<'a>(&self, filter: &'a TableFilter) -> lsm_tree::Result<&'a Table> {
+        let TableFilter { table, garbage_handle, may_pin, .. } = filter;
+        if !may_pin {
+            return Ok(table);
+        }
+        if let Some(handle) = garbage_handle.get() {
+            return Ok(handle);
+        }
+        let handle = Table::recover(
+            table.path.to_path_buf(),
+            table.checksum(),
+            table.global_seqno(),
+            self.data.tree.id(),
+            Arc::clone(&self.lsm.garbage_cache),
+            self.data.tree.tree_config().descriptor_table.clone(),
+            false,
+            false,
+        )?;
+        Ok(garbage_handle.get_or_init(|| handle))
     }
 
     /// Reads a value in a blob file, which only fjall can do. Its tables may be newer than those in `filters`. The list

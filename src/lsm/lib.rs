@@ -80,6 +80,8 @@ pub struct Lsm {
     /// Indexed by [`TreeId`].
     slots: Arc<[TreeSlot]>,
     filters: BloomFilters,
+    /// The block cache for the reads of garbage collection.
+    garbage_cache: Arc<lsm_tree::Cache>,
     /// The trees that were missing or incomplete when the store was opened, or whose WAL positions were unreadable.
     incomplete: Arc<[TreeId]>,
     /// The positions that the trees store.
@@ -127,6 +129,7 @@ impl Lsm {
             map,
             slots,
             filters: BloomFilters::new(map, filter_bytes),
+            garbage_cache: internals::garbage_cache(),
             incomplete: Arc::default(),
             positions: Arc::default(),
             failed_flush_bytes: Arc::default(),

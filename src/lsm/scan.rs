@@ -40,7 +40,7 @@ impl ReadTree for Tree {
     }
 
     fn value(&self, key: &[u8]) -> Result<Option<Slice>, LsmError> {
-        self.read_value(key).map_err(|cause| self.read_error(cause))
+        self.read_value(key, false).map_err(|cause| self.read_error(cause))
     }
 
     fn range(&self, range: Range<Vec<u8>>) -> impl Iterator<Item = Result<KvPair, LsmError>> {

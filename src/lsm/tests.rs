@@ -1,3 +1,4 @@
+use std::ops::Bound;
 use std::{fs, io};
 
 use bytes::Bytes;
@@ -296,4 +297,31 @@ fn failed_flush_leaves_no_orphan_files() {
     assert_eq!(dir_size(only_tree(&lsm).data.path()), before);
     lsm.close().unwrap();
     assert!(open(&dir).unwrap().get(&PartitionKey::of(ring(), &key("a"))).unwrap().is_some());
+}
+
+#[test]
+fn garbage_collection_leaves_the_block_cache_alone() {
+    use fjall::AbstractTree;
+
+    let (_dir, lsm) = new_lsm();
+    for step in 1..=3 {
+        let versions = (step != 2).then(|| with_value(&[step as u8; 50]));
+        lsm.write_flush(&flush_at((0..1_000).step_by(step).map(|n| (nth_key(n), versions.clone())))).unwrap();
+    }
+    let tree = only_tree(&lsm);
+    let cache = &tree.data.tree.tree_config().cache;
+    let cached_bytes = cache.size();
+    let get_all = |mode| (0..1_100).map(|n| tree.get(&nth_key(n), mode).unwrap()).collect::<Vec<_>>();
+    let found = get_all(LoadMode::Garbage);
+    let mut keys = [nth_key(1).data_key(), nth_key(5).data_key()];
+    keys.sort();
+    let [first, last] = keys;
+    let range = (Bound::Included(first), Bound::Excluded(last));
+    let tables = tree.generation.filters.get().unwrap();
+    let listed: Vec<_> = tree.read_garbage_range(&tables, range.clone()).unwrap().map(Result::unwrap).collect();
+    assert_eq!(cache.size(), cached_bytes);
+
+    assert_eq!(found, get_all(LoadMode::Head));
+    assert!(cache.size() > cached_bytes && !listed.is_empty());
+    assert_eq!(listed, tree.data.range(range).map(|entry| entry.into_inner().unwrap()).collect::<Vec<_>>());
 }

@@ -19,6 +19,7 @@ use sloop_wire::types::Key;
 
 use super::error::error;
 use super::generation::Generation;
+use super::internals::TableFilters;
 use super::{Lsm, LsmError};
 
 /// The size of an LSM tree or of the whole store, according to its table metadata.
@@ -58,7 +59,13 @@ impl Tree {
     /// # Errors
     /// Fails on an I/O error or a corrupt block, or with [`LsmError::Undecodable`] if only this entry is invalid.
     pub fn get(&self, key: &PartitionKey, mode: LoadMode) -> Result<Option<VersionSet>, LsmError> {
-        read_versions(self, key, mode)?.map_err(|cause| self.undecodable(&key.key, cause))
+        let versions = if mode == LoadMode::Garbage {
+            let entry = self.read_value(&key.data_key(), true).map_err(|cause| self.read_error(cause))?;
+            entry.as_deref().map(encoding::decode_versions_or_head).transpose()
+        } else {
+            read_versions(self, key, mode)?
+        };
+        versions.map_err(|cause| self.undecodable(&key.key, cause))
     }
 
     /// Runs a read. If it finds corruption, adds this tree to `corrupt` and returns `None`.
@@ -139,9 +146,12 @@ impl Tree {
     /// # Errors
     /// Fails on an I/O error or a corrupt entry.
     pub fn read_queue(&self, read: QueueRead) -> Result<QueuePage, LsmError> {
-        let entries = self.data.range(read.stored_keys());
-        let stored = entries.map(|entry| self.decode_entry(entry, keyspace::decode_queue_entry));
-        read.finish(stored)
+        let tables = self.generation.filters.get().unwrap_or_else(|| Arc::new(TableFilters::read(&self.data, None, 0)));
+        let entries = self.read_garbage_range(&tables, read.stored_keys()).map_err(|cause| self.read_error(cause))?;
+        read.finish(entries.map(|entry| {
+            let (key, value) = entry.map_err(|cause| self.read_error(cause))?;
+            keyspace::decode_queue_entry(&key, &value).map_err(|cause| self.entry_error(cause))
+        }))
     }
 
     /// Iterates over a snapshot of all keys and their versions or heads, in storage order.

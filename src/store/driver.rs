@@ -205,6 +205,9 @@ impl ShardDriver {
         let is_head = matches!(&found, Ok(Some(versions)) if versions.is_head());
         let mut next = None;
         for (load, mode) in self.pending_loads.remove(&key).unwrap_or_default() {
+            if let Ok(Some(versions)) = &found {
+                self.engine.count_miss(versions, mode);
+            }
             if is_head && mode == LoadMode::Complete {
                 next = self.load(load, key.clone(), mode).or(next);
             } else {

@@ -257,7 +257,7 @@ impl Participant {
         let max_loads = MIN_ROUND_LOADS.max(step.loads_in_flight + available);
         while step.next_index < self.keys.len() && step.loads_in_flight < max_loads {
             let key = self.keys[step.next_index].key.clone();
-            state.load(LoadPurpose::Agree(partition, self.round, step.next_index), key, LoadMode::Head);
+            state.load(LoadPurpose::Agree(partition, self.round, step.next_index), key, LoadMode::Garbage);
             step.next_index += 1;
             step.loads_in_flight += 1;
             *total_loads += 1;

@@ -204,7 +204,7 @@ impl Reader for PointReader {
     fn read(&self, request: Read, batch: &mut Vec<Fetched>) -> usize {
         match request {
             Read::Key(Fetch { key, mode }) => {
-                let mut fetched = self.context.fetch(Fetch { key, mode: LoadMode::Head });
+                let mut fetched = self.context.fetch(Fetch { key, mode: mode.min(LoadMode::Head) });
                 let mut bytes = 0;
                 if let (key, Ok(Some(head))) = &fetched
                     && head.is_head()

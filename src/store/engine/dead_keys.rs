@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use sloop_replication::causality::VersionSet;
+use sloop_replication::io::LoadMode;
 use sloop_wire::types::Now;
 
 use super::Engine;
@@ -38,19 +39,14 @@ pub(super) struct DeadKeys {
     position: Option<usize>,
 }
 
-impl DeadKeys {
-    /// Counts a read from the LSM tree. One that finds nothing is usually for a new key, which no cache would have had.
-    pub(super) fn on_fetched(&mut self, versions: Option<&VersionSet>) {
-        self.misses += usize::from(versions.is_some() && is_dead(versions, self.sampled_at.wall));
-    }
-
-    /// Takes back the miss for a key that was read only to be removed.
-    pub(super) fn on_removed(&mut self) {
-        self.misses = self.misses.saturating_sub(1);
-    }
-}
-
 impl Engine {
+    /// Counts a load that found `versions` in the LSM tree. One that finds nothing is usually for a new key, which no
+    /// cache would have had.
+    pub(crate) fn count_miss(&mut self, versions: &VersionSet, mode: LoadMode) {
+        let state = &mut self.dead_keys;
+        state.misses += usize::from(mode != LoadMode::Garbage && is_dead(Some(versions), state.sampled_at.wall));
+    }
+
     /// Evicts some dead keys if there are many, or requests an early flush for them. Call this on every tick.
     pub fn release_dead_keys(&mut self, now: Now) {
         let state = &mut self.dead_keys;

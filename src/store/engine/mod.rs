@@ -47,8 +47,10 @@ mod suspension;
 /// space of deleted keys until the deletes are flushed.
 const FLUSH_AGE_WHEN_FULL: Duration = Duration::from_secs(2);
 
-/// Age at which the memtable is flushed if it removes much data or holds many dead keys, whose disk space or memory is
-/// reclaimed only after the flush.
+/// Age at which the memtable is flushed if it holds many dead keys, which can be evicted only after the flush.
+const FLUSH_AGE_WITH_DEAD_KEYS: Duration = Duration::from_secs(5);
+
+/// Age at which the memtable is flushed if it removes much data, whose space is reclaimed only after the flush.
 const FLUSH_AGE_WHEN_SHRINKING: Duration = Duration::from_secs(10);
 
 /// A memtable removes much data if the shard's data has shrunk by this fraction, and by at least this many bytes.
@@ -279,7 +281,6 @@ impl Engine {
     /// Panics if no fetch of the key is in flight.
     pub fn on_fetched(&mut self, key: Key, found: Option<Arc<VersionSet>>) -> Lookup {
         let is_stale = self.fetches.remove(&key).expect("the fetch is in flight");
-        self.dead_keys.on_fetched(found.as_deref());
         if !is_stale {
             let is_suspended = self.suspension.contains(self.config.ring.partition(&key));
             // The memtable holds only complete versions, so that a cache hit can serve any request.
@@ -560,9 +561,6 @@ impl Engine {
         if let Some(is_stale) = self.fetches.get_mut(key) {
             *is_stale = true;
         }
-        if versions.is_none() {
-            self.dead_keys.on_removed();
-        }
         self.memtable.update_gc_queue_entry(key, leaf_delta, versions.map(Arc::as_ref));
         self.memtable.update_values_entry(key, leaf_delta, versions.map(Arc::as_ref), self.config.min_large_set_bytes);
         self.memtable.put(key, versions);
@@ -581,9 +579,9 @@ impl Engine {
         let removed_bytes = self.flushed_data_bytes.saturating_sub(self.merkle_trees.total().bytes);
         if self.is_out_of_space() {
             FLUSH_AGE_WHEN_FULL
-        } else if self.dead_keys.needs_flush
-            || removed_bytes >= MIN_SHRINK_BYTES.max(self.flushed_data_bytes / SHRINK_DIVISOR)
-        {
+        } else if self.dead_keys.needs_flush {
+            FLUSH_AGE_WITH_DEAD_KEYS.min(self.config.flush_age)
+        } else if removed_bytes >= MIN_SHRINK_BYTES.max(self.flushed_data_bytes / SHRINK_DIVISOR) {
             FLUSH_AGE_WHEN_SHRINKING.min(self.config.flush_age)
         } else {
             self.config.flush_age
@@ -623,6 +621,7 @@ impl Engine {
         self.unflushed_since = None;
         self.flushed_data_bytes = self.merkle_trees.total().bytes;
         self.is_flush_urgent = false;
+        self.dead_keys.needs_flush = false;
         self.log_bytes_frozen = std::mem::take(&mut self.log_bytes);
         self.frozen = Some(FrozenFlush { flush: flush.clone(), state: FlushState::InFlight });
         flush

@@ -1,4 +1,5 @@
 use sloop_replication::causality::Write;
+use sloop_replication::io::LoadMode;
 use sloop_wire::types::{ActorId, Dot, Now, Value};
 
 use super::super::dead_keys::SAMPLE_INTERVAL;
@@ -64,20 +65,17 @@ fn dead_keys_are_flushed_and_evicted_below_the_limit() {
 
 #[test]
 fn dead_keys_stay_while_requests_return_to_them() {
-    for is_collected in [false, true] {
+    for mode in [LoadMode::Head, LoadMode::Garbage] {
         let engine = &mut filled_engine();
         run(engine, 0..130);
         let expired = || (1..KEYS).step_by(4);
         for n in expired() {
             assert_eq!(engine.lookup(&nth_key(n)), Lookup::Fetch);
             engine.on_fetched(nth_key(n), nth_versions(n));
-            if is_collected {
-                let absent = nth_key(n + 2);
-                engine.apply_versions(&absent, None, LeafDelta::between(&absent, None, None));
-            }
+            engine.count_miss(&nth_versions(n).unwrap(), mode);
         }
         run(engine, 130..160);
-        assert!(expired().all(|n| is_cached(engine, n) != is_collected));
+        assert!(expired().all(|n| is_cached(engine, n) == (mode == LoadMode::Head)));
 
         run(engine, 160..900);
         assert!(!expired().any(|n| is_cached(engine, n)), "the misses are forgotten");

@@ -60,7 +60,7 @@ fn rejections_in_scripts_are_counted() {
         "return redis.call('RPUSH', KEYS[1], 'a')",
         "return redis.pcall('GET', 'other')",
         "return cmsgpack.pack(1)",
-        "for i = 1, 200000 do end return 1",
+        "while true do end",
     ];
     for source in sources {
         let reply = client.eval(source);

@@ -120,7 +120,7 @@ fn parse_length(input: &[u8], invalid: &str) -> Result<Option<(usize, usize)>, E
 }
 
 /// Consumes a line of `marker` and a length. Returns `None` if it is malformed or incomplete.
-#[inline]
+#[inline(always)]
 pub(crate) fn take_length(input: &mut &[u8], marker: u8) -> Option<usize> {
     let digit = |byte: u8| usize::from(byte - b'0');
     let (length, bytes) = match **input {
@@ -135,7 +135,7 @@ pub(crate) fn take_length(input: &mut &[u8], marker: u8) -> Option<usize> {
 }
 
 /// Consumes a bulk string. Returns `None` if it is malformed or incomplete.
-#[inline]
+#[inline(always)]
 pub(crate) fn take_bulk<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = take_length(input, b'$')?;
     let (bulk, rest) = input.split_at_checked(len)?;

@@ -183,6 +183,21 @@ fn scan_merges_tree_with_memtable() {
 }
 
 #[test]
+fn listing_sees_a_flush_between_its_pages() {
+    let (_dir, lsm) = new_lsm();
+    let entries = ["a", "b", "c", "d"].map(|name| (key(name), with_value(b"x")));
+    let mut readahead = Readahead::new(usize::MAX);
+    let mut list = |after| {
+        let scan = scan(LeafSet::ALL, after, ScanMode::WithoutValues { max_live: 1, max_bytes: usize::MAX });
+        only_tree(&lsm).scan(ring(), scan, vec![], &mut readahead).unwrap().next
+    };
+    write_keys(&lsm, [&entries[0], &entries[2], &entries[3]]);
+    assert_eq!(list(None), Some(key("a")));
+    write_keys(&lsm, [&entries[1]]);
+    assert_eq!(list(Some(key("a"))), Some(key("b")));
+}
+
+#[test]
 fn digest_scan_returns_only_requested_leaves() {
     let (_dir, lsm) = new_lsm();
     let mut entries = sorted_keys(60);

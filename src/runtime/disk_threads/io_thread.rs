@@ -83,6 +83,8 @@ pub struct IoContext {
     pub lsm: Lsm,
     pub maintenance: flume::Sender<MaintenanceCommand>,
     pub change_log: Option<ChangeLogHandle>,
+    /// Maximum size of what unfinished listings have read ahead.
+    pub readahead_bytes: usize,
     pub on_completion: Box<dyn Fn(IoCompletion) + Send + Sync>,
 }
 
@@ -247,7 +249,7 @@ impl IoContext {
     /// Runs scans in order, at a low priority, until the worker has exited.
     fn run_scans(&self, tasks: &flume::Receiver<Option<ScanTask>>, is_closed: &AtomicBool) {
         lower_priority(IO_THREAD_NICE);
-        let mut readahead = Readahead::default();
+        let mut readahead = Readahead::new(self.readahead_bytes);
         loop {
             let task = if readahead.is_empty() {
                 tasks.recv().map_err(RecvTimeoutError::from)
@@ -256,7 +258,7 @@ impl IoContext {
             };
             match task {
                 Ok(Some(task)) if !is_closed.load(Relaxed) => task(self, &mut readahead),
-                Err(RecvTimeoutError::Timeout) => readahead = Readahead::default(),
+                Err(RecvTimeoutError::Timeout) => readahead = Readahead::new(self.readahead_bytes),
                 _ => return,
             }
         }
@@ -366,7 +368,16 @@ mod tests {
         let on_completion = Box::new(move |completion| drop(done.send(completion)));
         let (maintenance, _) = flume::unbounded();
         let (clock, ring) = (Clock::start(), Ring::new(16));
-        let context = IoContext { core: CoreId(0), clock, ring, lsm, maintenance, change_log: None, on_completion };
+        let context = IoContext {
+            core: CoreId(0),
+            clock,
+            ring,
+            lsm,
+            maintenance,
+            change_log: None,
+            readahead_bytes: 0,
+            on_completion,
+        };
         (IoThreads::start(context, 1).unwrap(), completions)
     }
 

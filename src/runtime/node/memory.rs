@@ -74,6 +74,8 @@ pub struct MemoryBudget {
     pub max_dedup_operations: u32,
     /// Maximum total size of the hints. They exist only while other nodes are down, and displace cached keys.
     pub max_hint_bytes: usize,
+    /// Maximum size of what unfinished listings have read ahead. It displaces cached keys.
+    pub readahead_bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -117,6 +119,7 @@ impl MemoryBudget {
             max_response_bytes: per_core / 10,
             max_dedup_operations: (per_core / 20 / OPERATION_BYTES).min(MAX_DEDUP_OPERATIONS) as u32,
             max_hint_bytes: usize::try_from(per_core / 5).unwrap_or(usize::MAX),
+            readahead_bytes: (per_core / 16) as usize,
         })
     }
 

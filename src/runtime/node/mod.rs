@@ -210,7 +210,7 @@ impl Node {
                 Engine::new(memory.engine_config(ring, LogId { start: boot_count, core: id }), spares, trees);
             // The first worker is responsible for deleting all dedup blocks of earlier boots.
             engine.inherit_dedup_blocks(clock.instant(), std::mem::take(&mut metadata.operations.blocks));
-            let submit_io = node.start_io_threads(id, clock)?;
+            let submit_io = node.start_io_threads(id, clock, memory.readahead_bytes)?;
             let mut driver =
                 ShardDriver::new(Shard::new(clock.instant(), shard_config), engine, config.latency_objective);
             for partition in corruption.suspended.iter().filter(|partition| is_local(**partition)) {
@@ -368,13 +368,27 @@ impl Node {
         drain_results
     }
 
-    fn start_io_threads(&mut self, core: CoreId, clock: Clock) -> Result<Box<dyn Fn(IoJob) + Send>, StartError> {
+    fn start_io_threads(
+        &mut self,
+        core: CoreId,
+        clock: Clock,
+        readahead_bytes: usize,
+    ) -> Result<Box<dyn Fn(IoJob) + Send>, StartError> {
         let (ring, lsm) = (self.ring, self.lsm.clone());
         let inbox = self.inboxes[core.index()].clone();
         // If the worker has exited, nobody needs the result.
         let on_completion = Box::new(move |completion| drop(inbox.send(WorkerMessage::IoCompleted(completion))));
         let maintenance = self.maintenance.commands.clone();
-        let context = IoContext { core, clock, ring, lsm, maintenance, change_log: self.change_log(), on_completion };
+        let context = IoContext {
+            core,
+            clock,
+            ring,
+            lsm,
+            maintenance,
+            change_log: self.change_log(),
+            readahead_bytes,
+            on_completion,
+        };
         let threads = IoThreads::start(context, self.cores.count).map_err(StartError::Thread)?;
         let submit_io = threads.submitter();
         self.io_threads.push(threads);

@@ -21,26 +21,40 @@ use crate::read::{ReadTree, TreeRevision};
 /// leaf is read at a time, so the buffers of a listing take about 1 MiB.
 const SEEK_COST_BYTES: usize = 16 * 1024;
 
-/// Size in bytes above which the buffers of the least recently continued listings are dropped.
-const MAX_BYTES: usize = 16 * 1024 * 1024;
-
 /// Maximum number of listings that have buffers.
 const MAX_LISTINGS: usize = 64;
 
 /// A user key and its encoded versions. They are copied, so that they do not pin a block.
 type Entry = (Key, Arc<[u8]>);
 
-/// The entries that unfinished listings have read beyond their last page. It never changes the contents of a page.
+/// Estimates the memory usage of an entry, in bytes.
+fn memory_usage((key, value): &Entry) -> usize {
+    size_of::<Entry>() + key.as_bytes().len() + value.len()
+}
+
+/// The entries that unfinished listings have read beyond their last page. It never changes the contents of a page. The
+/// default stores none.
 #[derive(Clone, Debug, Default)]
 pub struct Readahead {
     /// Each merge with its size in bytes, least recently used first.
     merges: VecDeque<(LeafMerge, usize)>,
+    max_bytes: usize,
 }
 
 impl Readahead {
+    /// Creates a store that drops the buffers of the least recently continued listings once all exceed `max_bytes`.
+    pub fn new(max_bytes: usize) -> Readahead {
+        Readahead { max_bytes, ..Readahead::default() }
+    }
+
     /// Returns whether no listing has buffers.
     pub fn is_empty(&self) -> bool {
         self.merges.is_empty()
+    }
+
+    /// Returns the size of all buffers, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.merges.iter().map(|(_, bytes)| bytes).sum()
     }
 
     /// Removes and returns the merge that is closest to the start of the reader's page, or else starts one. `ranges`
@@ -65,10 +79,9 @@ impl Readahead {
 
     /// Stores a merge for the next page.
     pub(super) fn store(&mut self, merge: LeafMerge) {
-        let bytes = merge.leaves.iter().map(LeafBuffer::bytes).sum();
+        let bytes = merge.leaves.iter().map(|leaf| leaf.bytes).sum();
         self.merges.push_back((merge, bytes));
-        while self.merges.len() > MAX_LISTINGS || self.merges.iter().map(|(_, bytes)| bytes).sum::<usize>() > MAX_BYTES
-        {
+        while self.merges.len() > MAX_LISTINGS || self.bytes() > self.max_bytes {
             self.merges.pop_front();
         }
     }
@@ -117,8 +130,8 @@ impl LeafMerge {
     fn advance(&mut self, scan: &Scan, ranges: Vec<Range<Vec<u8>>>) {
         assert_eq!(self.leaves.len(), ranges.len(), "a prefix ends at the same key in every leaf");
         for (leaf, range) in self.leaves.iter_mut().zip(ranges) {
-            while let Some((_, value)) = leaf.entries.pop_front_if(|(key, _)| Some(&*key) <= scan.after.as_ref()) {
-                leaf.value_bytes -= value.len();
+            while let Some(entry) = leaf.entries.pop_front_if(|(key, _)| Some(&*key) <= scan.after.as_ref()) {
+                leaf.bytes -= memory_usage(&entry);
             }
             if let Some(rest) = &mut leaf.rest
                 && rest.start < range.start
@@ -157,20 +170,15 @@ impl LeafMerge {
 #[derive(Clone, Debug)]
 struct LeafBuffer {
     entries: VecDeque<Entry>,
-    value_bytes: usize,
+    /// The memory usage of the entries.
+    bytes: usize,
     /// The part of the leaf that has not been read yet.
     rest: Option<Range<Vec<u8>>>,
 }
 
 impl LeafBuffer {
     fn new(range: Range<Vec<u8>>) -> LeafBuffer {
-        LeafBuffer { entries: VecDeque::new(), value_bytes: 0, rest: Some(range) }
-    }
-
-    /// Estimates the memory usage. The keys of a listing tend to have the same length.
-    fn bytes(&self) -> usize {
-        let key_bytes = self.entries.front().map_or(0, |(key, _)| key.as_bytes().len());
-        self.entries.capacity() * size_of::<Entry>() + self.entries.len() * key_bytes + self.value_bytes
+        LeafBuffer { entries: VecDeque::new(), bytes: 0, rest: Some(range) }
     }
 
     /// Returns the key at a position in the buffer, and reads more of the leaf if the buffer ends there.
@@ -196,8 +204,9 @@ impl LeafBuffer {
             bytes += size_of::<Entry>() + entry_bytes(&entry);
             let next = (bytes >= SEEK_COST_BYTES).then(|| successor(entry.0.as_ref()));
             let (key, value) = reader.decode_key(entry)?;
-            self.value_bytes += value.as_ref().len();
-            self.entries.push_back((key, Arc::from(value.as_ref())));
+            let entry = (key, Arc::from(value.as_ref()));
+            self.bytes += memory_usage(&entry);
+            self.entries.push_back(entry);
             if let Some(next) = next {
                 self.rest = (next < end).then_some(next..end);
                 break;

@@ -21,6 +21,7 @@ use crate::keyspace::{KeyspaceError, PartitionKey};
 use crate::read::TreeRevision;
 
 const RING: Ring = Ring::new(1);
+const READAHEAD_BYTES: usize = 4 * 1024 * 1024;
 
 type Data = BTreeMap<Key, Arc<VersionSet>>;
 
@@ -37,7 +38,8 @@ impl CountingTree {
         let encode = |(key, versions): (&Key, &Arc<VersionSet>)| {
             (PartitionKey::of(ring, key).data_key(), encode_versions(versions))
         };
-        let (seeks, revision, readahead) = Default::default();
+        let (seeks, revision) = Default::default();
+        let readahead = RefCell::new(Readahead::new(READAHEAD_BYTES));
         CountingTree { entries: data.iter().map(encode).collect(), seeks, revision, readahead }
     }
 
@@ -141,6 +143,20 @@ fn first_page_of_large_partition_reads_little() {
         let (page, seeks) = tree.page(RING, &listing(RING, Partition(0), prefix, 1_000));
         assert!(page.read_bytes < max_bytes && seeks <= 65, "{} bytes, {seeks} seeks", page.read_bytes);
     }
+}
+
+#[test]
+fn abandoned_listings_give_way_to_a_running_one() {
+    let tree = CountingTree::new(RING, &numbered("key", 40_000, 100));
+    let mut running = listing(RING, Partition(0), "key", 10);
+    running.after = tree.page(RING, &running).0.next;
+    for prefix in ["", "k", "ke", "key0", "key1", "key2", "key3"] {
+        tree.page(RING, &listing(RING, Partition(0), prefix, 10));
+        let (page, seeks) = tree.page(RING, &running);
+        assert_eq!((page.entries.len(), seeks), (10, 0));
+        running.after = page.next;
+    }
+    assert!((READAHEAD_BYTES / 2..=READAHEAD_BYTES).contains(&tree.readahead.borrow().bytes()));
 }
 
 #[test]

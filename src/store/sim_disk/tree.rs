@@ -49,7 +49,8 @@ impl Default for SimLsm {
 impl SimLsm {
     /// Creates an empty store with these trees.
     pub fn new(map: TreeMap) -> SimLsm {
-        let (entries, by_tree, in_flight, revision, readahead) = Default::default();
+        let (entries, by_tree, in_flight, revision) = Default::default();
+        let readahead = RefCell::new(Readahead::new(usize::MAX));
         SimLsm { map, entries, by_tree, in_flight, revision, readahead }
     }
 

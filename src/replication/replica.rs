@@ -12,8 +12,7 @@ use super::io::{Cached, LoadMode, LoadResult, ScanPage, ScanResult};
 use super::limits::MAX_LONG_WAITING_MERGES;
 use super::peer::{BeforeWrite, Confirm, Fetch, List, Merge, Page, PeerResponse, Rejection};
 use super::state::ShardState;
-use super::state::continuations::VoterStanding;
-use super::state::continuations::{KeyTask, LoadPurpose, LogReader, ReplyTo, Requester, ScanPurpose};
+use super::state::continuations::{KeyTask, LoadPurpose, LogReader, ReplyTo, Requester, ScanPurpose, VoterStanding};
 use super::state::key_queues::KeyVersions;
 use super::state::pending_responses::{PendingResponse, ReplicaRequest};
 

@@ -27,9 +27,7 @@ impl PendingPage {
             page.keys.retain(|key| key <= last);
             page.next = Some(last.clone());
         }
-        if let Some(next) = &page.next {
-            page.reads.truncate(page.reads.partition_point(|(key, _)| key <= next));
-        }
+        page.reads.retain(|(key, _)| page.keys.binary_search(key).is_ok());
         PendingPage { page, undecided }
     }
 
@@ -69,14 +67,21 @@ impl PendingPage {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::message::ReadResult;
+
     use super::*;
 
     #[test]
     fn page_ends_after_its_last_get() {
         let keys = Vec::from_iter((0..300).map(|i| Key::new(format!("={i:03}")).unwrap()));
         let unconfirmed = keys.iter().step_by(2).cloned().collect();
+        let unlisted = Key::new("=001a").unwrap();
+        let (siblings, context, quorum, fields_expire_at, replica_names) = Default::default();
+        let read = ReadResult { siblings, context, quorum, fields_expire_at, replica_names };
+        let reads = [&keys[1], &unlisted, &keys[299]].map(|key| (key.clone(), read.clone())).into();
         let PendingPage { page, undecided } =
-            PendingPage::new(Page { keys: keys.clone(), ..Page::default() }, &unconfirmed);
+            PendingPage::new(Page { keys: keys.clone(), reads, ..Page::default() }, &unconfirmed);
+        assert_eq!(page.reads, [(keys[1].clone(), read)]);
         assert_eq!(undecided.len(), MAX_GETS);
         assert_eq!(page.keys, keys[..2 * MAX_GETS - 1]);
         assert_eq!(page.next.as_ref(), page.keys.last());

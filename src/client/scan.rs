@@ -137,8 +137,8 @@ impl Listing {
         }
         let pages = self.pages.as_mut().expect("initialized above");
         let prefix = self.prefix.clone();
-        // Fetch all keys of a hash tag in one request, up to the protocol's page limit.
-        let limit = if hash_tag(&prefix).is_some() { MAX_PAGE_LIMIT } else { PAGE_KEYS };
+        // Fetch all keys of a hash tag in one request, up to the protocol's page limit. Values would take too long.
+        let limit = if hash_tag(&prefix).is_some() && !with_values { MAX_PAGE_LIMIT } else { PAGE_KEYS };
         let request =
             ListKeys { partition: Partition(0), prefix, after: None, limit, with_values, options: self.options };
         pages.next(&self.client, &request).await

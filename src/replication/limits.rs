@@ -158,7 +158,7 @@ pub const MAX_REPAIR_CANDIDATES: usize = 2_048;
 pub const MAX_PARTITIONS_PER_COMPARISON: usize = 512;
 
 /// Maximum number of scans in flight on a shard, and of listing pages that it coordinates; more are rejected as
-/// overloaded. A page holds up to [`PAGE_BYTES`] from each replica.
+/// overloaded. A page holds up to [`PAGE_BYTES`] from each replica, or four times as much with values.
 pub const MAX_SCANS_IN_FLIGHT: usize = 64;
 
 /// Size in bytes from which the LSM tree stores a key's values apart from its versions, so that digests, listings and

@@ -75,7 +75,7 @@ async fn stream_returns_every_key_or_an_error() {
 async fn listed_values_equal_those_of_gets() {
     let (_node, client) = start_node().await;
     // Values end a page long before its limit of keys.
-    let medium = Vec::from_iter((0..40).map(|n| (format!("{{tag}}{n}"), vec![n; 20_000])));
+    let medium = Vec::from_iter((0..120).map(|n| (format!("{{tag}}{n}"), vec![n; 20_000])));
     assert!(client.put_many(medium).await.iter().all(Result::is_ok));
     for key in ["small", "=small", "deleted", "=deleted"] {
         client.put(key, key).ttl(Duration::from_secs(3_600)).await.unwrap();
@@ -93,7 +93,7 @@ async fn listed_values_equal_those_of_gets() {
     let mut with_values = 0;
     let mut without_values = BTreeSet::new();
     while let Some(page) = listing.next_entries().await.unwrap() {
-        assert!(page.len() < 20);
+        assert!(page.len() < 60);
         for (key, entry) in page {
             let Some(entry) = entry else {
                 without_values.insert(key);
@@ -103,6 +103,6 @@ async fn listed_values_equal_those_of_gets() {
             with_values += 1;
         }
     }
-    assert_eq!(with_values, 43);
+    assert_eq!(with_values, 123);
     assert_eq!(without_values, ["large", "=large"].map(|key| Key::new(key).unwrap()).into());
 }

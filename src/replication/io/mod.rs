@@ -300,7 +300,7 @@ pub enum ScanMode {
     /// value, or at `max_bytes`. Values that have to be read, which large ones do not, count towards `max_bytes` at
     /// 1/16 of their size.
     WithoutValues { max_live: usize, max_bytes: usize },
-    /// The same, but with all values, except that a large key has only its [head](VersionSet::head).
+    /// The same, but with values, which count at 1/4 of their size. A large key has only its [head](VersionSet::head).
     WithSmallValues { max_live: usize, max_bytes: usize },
 }
 

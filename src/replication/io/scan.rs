@@ -10,12 +10,16 @@ use sloop_wire::types::Key;
 use crate::causality::VersionSet;
 use crate::causality::entries::EncodedEntry;
 use crate::io::{KeyDigest, Scan, ScanMode, ScanPage};
-use crate::limits::{MIN_LARGE_SET_BYTES, PAGE_BYTES};
+use crate::limits::PAGE_BYTES;
 use crate::merkle::{LeafIndex, LeafSet, key_digest};
 use crate::peer::List;
 
 /// The size of a value that is read but not sent is divided by this before it counts towards the page size.
 const READ_COST_DIVISOR: usize = 16;
+
+/// The same for a value that a listing returns. It is only copied, whereas each version takes work, and a listing
+/// fetches one page per round trip.
+const COPY_COST_DIVISOR: usize = 4;
 
 /// The position of a key in the order of a scan.
 pub type Position<'a> = (LeafIndex, &'a Key);
@@ -180,17 +184,18 @@ impl Scanner {
             return ControlFlow::Break(());
         }
         self.live += usize::from(is_live);
-        let stored_bytes = versions.bytes();
-        let is_large = stored_bytes >= MIN_LARGE_SET_BYTES;
-        if matches!(self.mode, ScanMode::WithoutValues { .. }) {
+        let is_large = versions.is_large();
+        let has_values = matches!(self.mode, ScanMode::WithSmallValues { .. });
+        let value_bytes =
+            versions.omitted_bytes() + versions.with_values().map(|(_, value)| value.len()).sum::<usize>();
+        self.bytes += key.as_bytes().len() + versions.bytes() - value_bytes;
+        if !is_large {
+            self.bytes += value_bytes / if has_values { COPY_COST_DIVISOR } else { READ_COST_DIVISOR };
+        }
+        if !has_values {
             Arc::make_mut(&mut versions).clear_values();
         } else if is_large {
             versions = Arc::new(versions.head());
-        }
-        let bytes = versions.bytes() - versions.omitted_bytes();
-        self.bytes += key.as_bytes().len() + bytes;
-        if !is_large {
-            self.bytes += (stored_bytes - bytes) / READ_COST_DIVISOR;
         }
         self.page.entries.push((key.clone(), versions));
         self.end_if_full(max_bytes, key)

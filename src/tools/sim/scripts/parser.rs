@@ -95,7 +95,7 @@ fn assert_known_options(mut words: &[&str]) {
             [] => return,
             ["at" | "by" | "op", _, rest @ ..] | ["in", "context", rest @ ..] => rest,
             ["if-absent", "wait", rest @ ..] | ["if-unchanged" | "if-revision" | "if-absent", rest @ ..] => rest,
-            ["as-sibling" | "as-program" | "strict" | "retry", rest @ ..] => rest,
+            ["as-sibling" | "as-program" | "strict" | "retry" | "values", rest @ ..] => rest,
             [word, rest @ ..] if ["q=", "ms=", "ttl=", "kib="].iter().any(|name| word.starts_with(name)) => rest,
             [word, ..] => panic!("unknown option: {word}"),
         };

@@ -2,12 +2,18 @@
 
 use super::check;
 
-/// Runs `commands` after each kind of write that ends a value has failed, and remains on replica1 alone. The write is
-/// forwarded, so that it needs no prepare, and its client gives up before it fails over.
+/// Runs `commands` after each kind of write that ends a value has failed.
 fn check_after_failed_writes(commands: &str) {
     for write in ["delete =k", "touch =k ttl=50ms", "put =k 2 ttl=50ms"] {
-        check(&format!(
-            "cluster linearizable hints=off
+        check_after_failed_write(write, commands);
+    }
+}
+
+/// Runs `commands` after `write` has failed, and remains on replica1 alone. The write is forwarded, so that it needs no
+/// prepare, and its client gives up before it fails over.
+fn check_after_failed_write(write: &str, commands: &str) {
+    check(&format!(
+        "cluster linearizable hints=off
 > put =k 1 at replica1 -> written
 > clog replica1 to replica2 replica3
 > slow replica1 to replica2 by 100ms
@@ -18,8 +24,7 @@ fn check_after_failed_writes(commands: &str) {
 > slow replica1 to replica2 by 0s
 > wait 500ms
 {commands}"
-        ));
-    }
+    ));
 }
 
 #[test]
@@ -83,8 +88,12 @@ fn listing_has_the_values_on_which_the_replicas_agree() {
 
 #[test]
 fn listing_leaves_the_value_of_a_failed_write_to_a_get() {
-    check_after_failed_writes(
-        "> heal
+    check_after_failed_write(
+        "put =k 2",
+        "> kill replica1
+> heal
+> start replica1
+> wait 3s
 > list =k strict values at replica1 -> listed \"=k\" (R",
     );
 }

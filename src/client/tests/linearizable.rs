@@ -110,6 +110,18 @@ async fn concurrent_updates_are_not_lost() {
 }
 
 #[tokio::test]
+async fn batch_with_one_hash_tag_keeps_its_order() {
+    let (_node, client) = start_node().await;
+    let keys = ["={tag}c", "={tag}a", "={tag}b"];
+    for key in keys {
+        client.put(key, key).await.unwrap();
+    }
+    for (key, entry) in keys.into_iter().zip(client.get_many(keys).await) {
+        assert_eq!(entry.unwrap().siblings()[0].value.as_bytes(), key.as_bytes());
+    }
+}
+
+#[tokio::test]
 async fn batch_mixes_both_kinds_of_keys() {
     let (_node, client) = start_node().await;
     let written = client.put_many([("=a", "1"), ("b", "2"), ("=c", "3"), ("=a", "4")]).await;

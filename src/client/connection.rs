@@ -458,8 +458,9 @@ impl Connection {
         {
             return drop(responder.send(Err(ServerError::NotFinalized { needed: 4, active: 3 }.into())));
         }
-        // A node of sloop 0.4 would refuse a pipeline, but its failure would leave the outcome unknown.
-        if !self.remote.has_lookup && matches!(&request, ClientRequest::Single(request) if request.is_pipeline()) {
+        // A node of sloop 0.4 would refuse these, but its failure would leave the outcome unknown.
+        let is_new = |request: &Request| request.is_pipeline() || request.needs_hashes();
+        if !self.welcome.features.contains(Features::HASHES) && request.requests().iter().any(is_new) {
             return drop(responder.send(Err(ServerError::NotFinalized { needed: 5, active: 4 }.into())));
         }
         if let ClientRequest::Single(Request::ListKeys(list)) = &mut request {

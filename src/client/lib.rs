@@ -29,6 +29,7 @@ mod batch;
 mod scan;
 mod changes;
 mod inspection;
+mod decoded_hash;
 mod lease_clock;
 mod lock;
 #[cfg(test)]

@@ -11,6 +11,7 @@ use sloop_wire::message::{
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
 
 use super::client::Client;
+use super::decoded_hash::DecodedHash;
 use super::error::{Error, Result};
 use super::inspection::Inspection;
 use super::writers::Writer;
@@ -55,6 +56,7 @@ pub struct Entry {
     key: Key,
     pub(super) result: ReadResult,
     pub(super) inspection: Inspection,
+    pub(super) hash: DecodedHash,
 }
 
 /// The result of an operation that writes, and so can have an expiry and an operation ID. This trait is sealed.
@@ -172,7 +174,7 @@ impl Entry {
     /// Wraps the reply to a read of `key`.
     #[doc(hidden)]
     pub fn new(key: Key, result: ReadResult) -> Entry {
-        Entry { key, result, inspection: Inspection::default() }
+        Entry { key, result, inspection: Inspection::default(), hash: DecodedHash::default() }
     }
 
     /// Returns the reply as the node has sent it.
@@ -311,15 +313,17 @@ impl Operation<WriteResult> {
     /// [`WriteResult`] or a saved [`Entry::context`]. Concurrent writes remain as siblings. [`WriteMode::Sibling`]
     /// replaces nothing. A patch takes no context.
     pub fn context(mut self, context: impl Into<WriteMode>) -> Operation<WriteResult> {
-        if let Ok((_, Request::Patch(_))) = self.request {
-            let reason = "a patch has no context or condition: send none".to_owned();
-            self.request = Err(ServerError::Malformed { reason }.into());
-        }
-        self.with_request(|request| {
-            if let Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. }) = request {
-                *mode = context.into();
+        let mode = context.into();
+        match &mut self.request {
+            Ok((_, Request::Put(Put { mode: old, .. }) | Request::Delete(Delete { mode: old, .. }))) => *old = mode,
+            Ok((_, Request::Edit(Edit { change: Change::Patch(patch), .. }))) => patch.mode = mode,
+            Ok((key, Request::Patch(patch))) => {
+                let key = key.clone();
+                self.request = patch.clone().into_request(mode).map(|request| (key, request)).map_err(Error::from);
             }
-        })
+            _ => {}
+        }
+        self
     }
 
     /// Makes the write conditional on a linearizable key having no value. Otherwise it fails with
@@ -328,6 +332,11 @@ impl Operation<WriteResult> {
     /// At most one of several concurrent attempts succeeds.
     pub fn if_absent(self) -> Operation<WriteResult> {
         self.context(WriteMode::Absent)
+    }
+
+    /// Writes only if the linearizable key has a value, so that a renewal cannot undo a logout.
+    pub fn if_present(self) -> Operation<WriteResult> {
+        self.context(WriteMode::Present)
     }
 
     /// Makes the write conditional on a linearizable key being unchanged since `entry` was read (compare-and-set).

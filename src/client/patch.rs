@@ -1,17 +1,18 @@
-//! Fields, which the cluster merges by itself (docs/concepts/fields.md).
+//! Patches, and the fields that they change (docs/concepts/fields.md).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use sloop_wire::message::{self, FieldChange, PatchTtl, Request, WriteResult};
+use sloop_wire::message::{self, FieldChange, PatchTtl, Request, WriteMode, WriteResult};
 use sloop_wire::types::{LengthError, Value};
 
 use super::client::Client;
 use super::operation::{Entry, Operation, parse_write};
 
-/// Changes to the fields of a key, for [`Client::patch`]. A name has 1 to 255 bytes, and may occur only once.
+/// Changes to the fields of a key, for [`Client::patch`]. A name may occur only once. On an ordinary key, it has 1
+/// to 255 bytes.
 #[derive(Clone, Debug, Default)]
 #[must_use = "pass the patch to `Client::patch`"]
 pub struct Patch {
@@ -53,7 +54,11 @@ impl Patch {
 }
 
 impl Client {
-    /// Changes some fields of an ordinary key atomically, and leaves the others alone. It needs no read and no context.
+    /// Changes some fields of a key atomically, and leaves the others alone. It needs no read and no context.
+    ///
+    /// The fields of a linearizable key are a Redis hash, and a patch of them can have a condition, such as
+    /// [`Operation::if_present`]. An add then changes a field that holds a decimal number, and removing the last field
+    /// deletes the key.
     ///
     /// [`Operation::ttl`] sets the time to live of the key, whose fields and counters all expire together. An empty
     /// patch with a TTL only renews the key, and a patch without one leaves the expiry alone.
@@ -73,12 +78,13 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// It fails with [`ServerError::VersionLimit`](crate::ServerError::VersionLimit) if the key would grow beyond 1,000
-    /// fields or 1 MiB.
+    /// It fails with [`ServerError::VersionLimit`](crate::ServerError::VersionLimit) if an ordinary key would grow
+    /// beyond 1,000 fields or 1 MiB, and with an [`EditError`](crate::EditError) if a linearizable key has another kind
+    /// of value, or would grow beyond 1,024 fields or 10 MiB.
     pub fn patch(&self, key: impl AsRef<[u8]>, patch: Patch) -> Operation<WriteResult> {
         let request = |key| {
             let changes = patch.changes.into_iter().collect::<Result<_, _>>()?;
-            Ok(Request::Patch(message::Patch { ttl: patch.ttl, ..message::Patch::new(key, changes) }))
+            Ok(message::Patch { ttl: patch.ttl, ..message::Patch::new(key, changes) }.into_request(WriteMode::Blind)?)
         };
         Operation::new(self, key, request, parse_write)
     }
@@ -92,12 +98,19 @@ impl Client {
 
 impl Entry {
     /// Returns the value of each field. After concurrent sets it is the latest, and [`Entry::siblings`] has them all.
+    /// Only [`Entry::hash`] has the fields whose names are not UTF-8.
     pub fn fields(&self) -> BTreeMap<&str, &Bytes> {
         let values = self.result.latest_fields().into_iter().filter(|(field, _)| !field.is_counter);
-        values.map(|(field, sibling)| (&*field.name, sibling.value.bytes())).collect()
+        let hash = self.hash().iter().filter_map(|(name, value)| Some((str::from_utf8(name).ok()?, value)));
+        values.map(|(field, sibling)| (&*field.name, sibling.value.bytes())).chain(hash).collect()
     }
 
-    /// Returns the count of each counter field.
+    /// Returns the names and values of the fields of a linearizable key, in the order of their creation.
+    pub fn hash(&self) -> &[(Bytes, Bytes)] {
+        self.hash.get(&self.result)
+    }
+
+    /// Returns the count of each counter. A linearizable key has its numbers among its [`Entry::fields`].
     pub fn counters(&self) -> BTreeMap<&str, i64> {
         self.result
             .siblings
@@ -109,6 +122,6 @@ impl Entry {
     /// Returns when the fields and counters expire, or `None` if no patch has given the key a time to live. It outlasts
     /// the removal of the last field. The value of a put has its own expiry.
     pub fn fields_expire_at(&self) -> Option<SystemTime> {
-        SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.result.fields_expire_at?.0))
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.result.fields_expiry()?.0))
     }
 }

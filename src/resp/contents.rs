@@ -9,7 +9,7 @@ use crate::value::{ValueType, decode_hash, decode_sorted_set, decode_string, enc
 /// The decoded value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Contents<'a> {
-    /// A Redis string, or the value of a key outside the Redis databases.
+    /// A Redis string, or any value but a hash outside the Redis databases.
     String(&'a [u8]),
     /// The fields with their values, in the order of their creation.
     Hash(Vec<[&'a [u8]; 2]>),
@@ -23,7 +23,10 @@ impl<'a> Contents<'a> {
     /// Decodes the value of `key`.
     pub fn decode(key: &Key, value: &'a Value) -> Contents<'a> {
         if Database::of(key).is_none() {
-            return Contents::String(value.as_bytes());
+            return match decode_hash(Some(value)) {
+                Ok(hash) if key.is_linearizable() && !hash.is_empty() => Contents::Hash(hash),
+                _ => Contents::String(value.as_bytes()),
+            };
         }
         let decoded = match ValueType::of(value) {
             ValueType::String => decode_string(value).map(Contents::String),

@@ -1,9 +1,7 @@
 //! The commands that change a hash.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use bytes::BytesMut;
-use sloop_wire::message::parse_integer;
+use sloop_wire::message::{EditError, hash};
 use sloop_wire::types::Value;
 
 use crate::error::Error;
@@ -11,7 +9,7 @@ use crate::float::Decimal;
 use crate::parser::Args;
 use crate::reply::{OK, put_bulk, put_integer};
 use crate::strings::integer;
-use crate::value::{Hash, ValueType, decode_hash, encode_hash};
+use crate::value::{ValueType, decode_hash, encode_hash};
 
 /// Runs the command `name`, whose `args` follow its key. Appends its reply, and returns the key's new value.
 pub(crate) fn write(
@@ -34,23 +32,19 @@ pub(crate) fn write(
     let mut sum = None;
     if let Some(amount) = amount {
         let field = args.required()?;
-        let number = get(&hash, field).map_or(Some(0), parse_integer);
-        sum = number.ok_or(Error::new("ERR hash value is not an integer"))?.checked_add(amount);
-        set(&mut hash, field, digits.format(sum.ok_or(Error::OVERFLOW)?).as_bytes());
+        let number = hash::add(hash::get(&hash, field), amount).map_err(|error| match error {
+            EditError::Overflow => Error::OVERFLOW,
+            _ => Error::new("ERR hash value is not an integer"),
+        })?;
+        hash::set(&mut hash, &[[field, digits.format(number).as_bytes()]]);
+        sum = Some(number);
     } else if name == "hdel" {
-        let fields: BTreeSet<&[u8]> = args.collect();
-        hash.retain(|[field, _]| !fields.contains(field));
-    } else if args.len() == 2 {
-        let field = args.required()?;
-        if name != "hsetnx" || get(&hash, field).is_none() {
-            set(&mut hash, field, args.required()?);
-        }
+        hash::remove(&mut hash, args);
     } else {
-        let mut positions: BTreeMap<&[u8], usize> = hash.iter().map(|[field, _]| *field).zip(0..).collect();
-        while let (Some(field), Some(value)) = (args.next(), args.next()) {
-            let position = *positions.entry(field).or_insert(hash.len());
-            hash.resize(hash.len().max(position + 1), [field, value]);
-            hash[position][1] = value;
+        let args: Vec<&[u8]> = args.collect();
+        let (fields, _) = args.as_chunks();
+        if name != "hsetnx" || fields.iter().all(|[field, _]| hash::get(&hash, field).is_none()) {
+            hash::set(&mut hash, fields);
         }
     }
     let value = encode_hash(&hash)?;
@@ -68,20 +62,9 @@ fn add_float(out: &mut BytesMut, field: &[u8], amount: &[u8], value: Option<&Val
         return Err(Error::new("ERR value is NaN or Infinity"));
     }
     let mut hash = decode_hash(value)?;
-    let number = Decimal::parse(get(&hash, field).unwrap_or(b"0"), Error::new("ERR hash value is not a float"))?;
+    let number = Decimal::parse(hash::get(&hash, field).unwrap_or(b"0"), Error::new("ERR hash value is not a float"))?;
     let sum = number.format_sum(amount)?;
-    set(&mut hash, field, sum.as_bytes());
+    hash::set(&mut hash, &[[field, sum.as_bytes()]]);
     put_bulk(out, &sum);
     encode_hash(&hash)
-}
-
-fn get<'a>(hash: &Hash<'a>, field: &[u8]) -> Option<&'a [u8]> {
-    hash.iter().find(|[name, _]| *name == field).map(|[_, value]| *value)
-}
-
-fn set<'a>(hash: &mut Hash<'a>, field: &'a [u8], value: &'a [u8]) {
-    match hash.iter_mut().find(|[name, _]| *name == field) {
-        Some([_, old]) => *old = value,
-        None => hash.push([field, value]),
-    }
 }

@@ -119,30 +119,6 @@ fn parse_length(input: &[u8], invalid: &str) -> Result<Option<(usize, usize)>, E
     Ok(None)
 }
 
-/// Consumes a line of `marker` and a length. Returns `None` if it is malformed or incomplete.
-#[inline(always)]
-pub(crate) fn take_length(input: &mut &[u8], marker: u8) -> Option<usize> {
-    let digit = |byte: u8| usize::from(byte - b'0');
-    let (length, bytes) = match **input {
-        [first, ..] if first != marker => return None,
-        // The loop would take twice as long for the short elements of a hash.
-        [_, ones @ b'0'..=b'9', b'\r', b'\n', ..] => (digit(ones), 4),
-        [_, tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', b'\n', ..] => (10 * digit(tens) + digit(ones), 5),
-        _ => parse_length(input, "invalid length").ok()??,
-    };
-    *input = &input[bytes..];
-    Some(length)
-}
-
-/// Consumes a bulk string. Returns `None` if it is malformed or incomplete.
-#[inline(always)]
-pub(crate) fn take_bulk<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let len = take_length(input, b'$')?;
-    let (bulk, rest) = input.split_at_checked(len)?;
-    *input = rest.strip_prefix(b"\r\n")?;
-    Some(bulk)
-}
-
 /// Parses an inline command: a line of words. Until the client has sent an array, which a browser cannot do, only the
 /// commands of health checks are accepted, so that a web page cannot send commands in the body of an HTTP request.
 fn parse_inline(input: &[u8], has_sent_array: bool) -> Result<Parsed<'_>, Error> {

@@ -1,7 +1,7 @@
 //! Stores the Redis types in sloop values.
 //!
 //! ```text
-//! hash       = MARKER, a RESP array of fields and values
+//! hash       = as in `sloop_wire::message::hash`
 //! sorted set = MARKER, "z", the number of entries (u16), the entries in ascending order
 //! entry      = score (f64), length (u8, or 255 and a u32), member
 //! string     = its bytes, after another MARKER if they begin with one
@@ -9,27 +9,18 @@
 //! Numbers are little-endian. Any other value that begins with MARKER is reserved for later types, and cannot be read
 //! as one of these.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use sloop_wire::limits::MAX_VALUE_BYTES;
+use bytes::{Buf, BufMut, Bytes};
+use sloop_wire::limits::{MAX_HASH_FIELDS, MAX_VALUE_BYTES};
+pub(crate) use sloop_wire::message::hash::Hash;
+use sloop_wire::message::hash::{self, Field, MARKER};
 use sloop_wire::types::Value;
 
 use crate::database::too_long;
 use crate::elements::{Element, Elements};
 use crate::error::Error;
-use crate::parser::{take_bulk, take_length};
-use crate::reply::put_bulks;
-
-/// No UTF-8 text begins like this.
-const MARKER: &[u8] = b"\xffsloop";
 
 /// Maximum number of fields in a hash, or of members in a sorted set.
-const MAX_ELEMENTS: usize = 1_024;
-
-/// A field of a hash, and its value.
-pub(crate) type Field<'a> = [&'a [u8]; 2];
-
-/// The fields of a hash, in the order of their creation.
-pub(crate) type Hash<'a> = Vec<Field<'a>>;
+const MAX_ELEMENTS: usize = MAX_HASH_FIELDS;
 
 /// Entries with different members, in ascending order.
 pub(crate) type SortedSet<'a> = Vec<Entry<'a>>;
@@ -44,7 +35,7 @@ pub(crate) struct Entry<'a> {
 impl<'a> Element<'a> for Field<'a> {
     #[inline]
     fn parse(input: &mut &'a [u8]) -> Option<Self> {
-        Some([take_bulk(input)?, take_bulk(input)?])
+        hash::take_field(input)
     }
 
     fn name(&self) -> &'a [u8] {
@@ -135,23 +126,17 @@ pub(crate) fn encode_string(text: &[u8]) -> Result<Value, Error> {
 /// Returns the fields of a hash, which is empty if its key has no value.
 pub(crate) fn hash_fields(value: Option<&Value>) -> Result<Elements<'_, Field<'_>>, Error> {
     let Some(value) = value else { return Ok(Elements::new(&[], 0)) };
-    let mut input = value.as_bytes().strip_prefix(MARKER).ok_or(Error::WRONG_TYPE)?;
-    match take_length(&mut input, b'*') {
-        Some(bulks) if bulks % 2 == 0 && bulks <= 2 * MAX_ELEMENTS => Ok(Elements::new(input, bulks / 2)),
-        _ => Err(Error::WRONG_TYPE),
-    }
+    let (len, input) = hash::split_header(value).ok_or(Error::WRONG_TYPE)?;
+    Ok(Elements::new(input, len))
 }
 
 pub(crate) fn decode_hash(value: Option<&Value>) -> Result<Hash<'_>, Error> {
-    hash_fields(value)?.decode()
+    hash::decode(value).map_err(|_| Error::WRONG_TYPE)
 }
 
 pub(crate) fn encode_hash(hash: &Hash) -> Result<Value, Error> {
     ValueType::Hash.check_len(hash.len())?;
-    let mut out = BytesMut::from(MARKER);
-    put_bulks(&mut out, hash.as_flattened().iter());
-    // The copy leaves the buffer's spare capacity out of the cache.
-    Value::new(Bytes::copy_from_slice(&out)).map_err(|_| too_long("hash", out.len(), MAX_VALUE_BYTES))
+    hash::encode(hash).map_err(|_| too_long("hash", hash::encoded_bytes(hash), MAX_VALUE_BYTES))
 }
 
 /// Returns the entries of a sorted set, which is empty if its key has no value.

@@ -86,7 +86,12 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
             (31, requested.into(), replication_factor.into())
         }
         ServerError::PreconditionFailed { precondition, .. } => {
-            (32, u64::from(precondition == Precondition::Absent), 0)
+            let kind = match precondition {
+                Precondition::Unchanged => 0,
+                Precondition::Absent => 1,
+                Precondition::Present => 2,
+            };
+            (32, kind, 0)
         }
         ServerError::EditRejected(error) => (33, error as u64, 0),
         ServerError::WrongKeyKind { .. } => (34, 0, 0),
@@ -152,11 +157,19 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
             replication_factor: checked_narrow(second)?,
         },
         32 => ServerError::PreconditionFailed {
-            precondition: if first == 0 { Precondition::Unchanged } else { Precondition::Absent },
+            precondition: match first {
+                0 => Precondition::Unchanged,
+                2 => Precondition::Present,
+                _ => Precondition::Absent,
+            },
             context: from.context()?,
         },
         33 if first == 0 => EditError::NotAnInteger.into(),
         33 if first == 1 => EditError::Overflow.into(),
+        33 if first == 2 => EditError::NotAHash.into(),
+        33 if first == 3 => EditError::FieldNotAnInteger.into(),
+        33 if first == 4 => EditError::TooManyFields.into(),
+        33 if first == 5 => EditError::TooLarge.into(),
         34 => ServerError::WrongKeyKind { reason: text },
         35 => ServerError::OperationAhead { number: first, now: second },
         36 => ServerError::LeaseFromFuture { ahead_seconds: first, remaining_seconds: second },

@@ -85,6 +85,8 @@ impl Features {
     pub const LISTED_VALUES: Features = Features(64);
     /// Patches that restore the copy of a key. An administrator may then send frames as large as responses.
     pub const COPIES: Features = Features(128);
+    /// Patches of linearizable keys, and writes on condition that a key has a value.
+    pub const HASHES: Features = Features(256);
     /// All features of a client's connection.
     pub const CLIENT: Features = Features(
         Features::PROGRESS.0
@@ -93,7 +95,8 @@ impl Features {
             | Features::CHANGES.0
             | Features::LOOKUP.0
             | Features::LISTED_VALUES.0
-            | Features::COPIES.0,
+            | Features::COPIES.0
+            | Features::HASHES.0,
     );
 
     /// Returns the features that both sides have.

@@ -30,10 +30,11 @@
 //!             64 send time, 128 names), timeout_ms u32, if 4: max_staleness_ms u32, if 8: ttl_ms u64,
 //!             if 16: expires_at u64, if 64: sent_at_ms u32, max_delay_ms u16
 //! mode      = 0 u8 (blind) | 1 u8 (sibling) | 2 u8, context | 3 u8 (if unchanged), context | 4 u8 (if absent)
-//!           | 5 u8 (if revision), revision u64 | 6 u8 (wait until absent)
+//!           | 5 u8 (if revision), revision u64 | 6 u8 (wait until absent) | 8 u8 (if present)
 //! change    = 0 u8 (touch), condition u8 | 1 u8 (add), amount i64
 //!           | 2 u8 (set), condition u8, flags u8 (1 keep the expiry), value | 3 u8 (delete)
 //!           | 4 u8 (program), effect u8, tenant u64, length u32, code; between nodes only
+//!           | 5 u8 (patch), mode, flags u8 (1 clear the TTL), count u32, repeated: field with a name length u32
 //! field     = name length u16, name, then 0 u8 (set), value | 1 u8 (remove) | 2 u8 (add), amount i64
 //!           | 3 u8 (set the count), count i64
 //! saved     = 0 u8 (no field) | 1 u8 (a value) or 2 u8 (a counter), name length u16, name;
@@ -57,13 +58,13 @@ use super::frame::{
 };
 use crate::codec::{field_bytes, get_field, put_field};
 use crate::limits::{
-    MAX_BATCH_KEYS, MAX_CURSOR_BYTES, MAX_FIELD_NAME_BYTES, MAX_FIELDS, MAX_GROUP_REQUESTS, MAX_KEY_BYTES,
-    MAX_PAGE_KEYS, MAX_RESTORED_FIELDS, MAX_RESTORED_SIBLINGS,
+    MAX_BATCH_KEYS, MAX_CURSOR_BYTES, MAX_FIELD_NAME_BYTES, MAX_FIELDS, MAX_GROUP_REQUESTS, MAX_HASH_FIELDS,
+    MAX_KEY_BYTES, MAX_PAGE_KEYS, MAX_RESTORED_FIELDS, MAX_RESTORED_SIBLINGS, MAX_VALUE_BYTES,
 };
 use crate::message::{
-    Change, ClientRequest, Delete, Edit, Expiry, FieldChange, Get, Group, KeyCopy, ListChanges, ListKeys, Patch,
-    PatchTtl, Program, ProgramEffect, Put, Request, RequestOptions, SavedValue, SendTime, SetCondition, TouchCondition,
-    Watch, WriteMode,
+    Change, ClientRequest, Delete, Edit, Expiry, FieldChange, Get, Group, HashPatch, KeyCopy, ListChanges, ListKeys,
+    Patch, PatchTtl, Program, ProgramEffect, Put, Request, RequestOptions, SavedValue, SendTime, SetCondition,
+    TouchCondition, Watch, WriteMode,
 };
 use crate::ring::Partition;
 use crate::ring_map::{get_layout_id, put_layout_id};
@@ -197,20 +198,13 @@ pub fn request_bytes(request: &Request) -> usize {
         + max_staleness_ms.map_or(0, |_| 4)
         + expiry.map_or(0, |_| 8)
         + send_time.map_or(0, |_| SEND_TIME_BYTES);
-    let write_bytes = |mode: &WriteMode| {
-        let argument = match mode {
-            WriteMode::Revision(_) => 8,
-            _ => mode.context().map_or(0, |context| 4 + context.len()),
-        };
-        1 + argument + 2 + request.operation().map_or(0, |id| id.as_bytes().len())
-    };
+    let write_bytes = |mode| mode_bytes(mode) + 2 + request.operation().map_or(0, |id| id.as_bytes().len());
     1 + match request {
         Request::Get(get) => key + options + get.after.as_ref().map_or(0, |after| 4 + after.len()),
         Request::Put(put) => key + options + age + write_bytes(&put.mode) + 4 + put.value.len(),
         Request::Delete(delete) => key + options + age + write_bytes(&delete.mode),
         Request::Patch(patch) => {
-            let framing = |change: &FieldChange| if let FieldChange::Set(_) = change { 3 + 4 } else { 3 };
-            let change = |(name, change): &(Arc<str>, FieldChange)| framing(change) + name.len() + change.bytes();
+            let change = |(name, change): &(Arc<str>, FieldChange)| 2 + name.len() + field_change_bytes(change);
             let saved = |saved: &SavedValue| field_bytes(saved.field.as_ref()) + 8 + 4 + saved.value.len();
             let copy = |copy: &KeyCopy| 4 + copy.context.len() + 4 + copy.values.iter().map(saved).sum::<usize>();
             let changes: usize = patch.changes.iter().map(change).sum();
@@ -223,6 +217,11 @@ pub fn request_bytes(request: &Request) -> usize {
                 Change::Set { value, .. } => 2 + 4 + value.len(),
                 Change::Delete => 0,
                 Change::Program(program) => 1 + 8 + 4 + program.code.len(),
+                Change::Patch(patch) => {
+                    let changes =
+                        patch.changes.iter().map(|(name, change)| 4 + name.len() + field_change_bytes(change));
+                    mode_bytes(&patch.mode) + 1 + 4 + changes.sum::<usize>()
+                }
             };
             key + options + write_bytes(&WriteMode::Blind) + 1 + change
         }
@@ -238,6 +237,18 @@ pub fn request_bytes(request: &Request) -> usize {
             2 + 2 + keys.prefix.len() + 2 + after + 2 + options
         }
     }
+}
+
+#[inline]
+fn mode_bytes(mode: &WriteMode) -> usize {
+    1 + match mode {
+        WriteMode::Revision(_) => 8,
+        _ => mode.context().map_or(0, |context| 4 + context.len()),
+    }
+}
+
+fn field_change_bytes(change: &FieldChange) -> usize {
+    change.bytes() + if let FieldChange::Set(_) = change { 1 + 4 } else { 1 }
 }
 
 /// Encodes the kind and the body of a request.
@@ -275,7 +286,10 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
                 | flag(patch.seeks_majority, SEEKS_MAJORITY)
                 | flag(patch.copy.is_some(), COPY);
             put_operation(out, patch.operation.as_ref());
-            put_list(out, patch.changes.iter(), put_field_change);
+            put_list(out, patch.changes.iter(), |out, (name, change)| {
+                put_bytes16(out, name.as_bytes());
+                put_field_change(out, change);
+            });
             if let Some(copy) = &patch.copy {
                 put_bytes32(out, &copy.context);
                 put_list(out, copy.values.iter(), put_saved_value);
@@ -406,7 +420,9 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
             let variant = PATCH_FLAGS.get(usize::from(flags & !(LOOKUP | SEEKS_MAJORITY | COPY)));
             let &(is_restore, ttl) = variant.ok_or_else(|| unknown_tag("patch flags", flags))?;
             let operation = from.operation()?;
-            let changes = from.list("fields of a patch", MAX_FIELDS, 3, get_field_change)?;
+            let changes = from.list("fields of a patch", MAX_FIELDS, 3, |from| {
+                Ok((from.str("field name", MAX_FIELD_NAME_BYTES)?.into(), get_field_change(from)?))
+            })?;
             let (is_lookup, seeks_majority) = (flags & LOOKUP != 0, flags & SEEKS_MAJORITY != 0);
             let copy = if flags & COPY == 0 { None } else { Some(Box::new(get_copy(from)?)) };
             Request::Patch(Patch { key, changes, copy, ttl, is_restore, is_lookup, seeks_majority, operation, options })
@@ -535,6 +551,7 @@ fn get_write_options(from: &mut Reader) -> Result<RequestOptions> {
     Ok(RequestOptions { age_ms: if flags & AGE == 0 { 0 } else { from.u32("age")? }, ..options })
 }
 
+#[inline(always)]
 fn put_write_mode(out: &mut BytesMut, mode: &WriteMode) {
     out.put_u8(match mode {
         WriteMode::Blind => 0,
@@ -545,6 +562,7 @@ fn put_write_mode(out: &mut BytesMut, mode: &WriteMode) {
         WriteMode::Revision(_) => 5,
         WriteMode::WaitUntilAbsent => 6,
         WriteMode::RestoredSibling => 7,
+        WriteMode::Present => 8,
     });
     if let Some(context) = mode.context() {
         put_bytes32(out, context);
@@ -553,6 +571,7 @@ fn put_write_mode(out: &mut BytesMut, mode: &WriteMode) {
     }
 }
 
+#[inline(always)]
 fn get_write_mode(from: &mut Reader) -> Result<WriteMode> {
     match from.u8("write mode")? {
         0 => Ok(WriteMode::Blind),
@@ -563,12 +582,12 @@ fn get_write_mode(from: &mut Reader) -> Result<WriteMode> {
         5 => Ok(WriteMode::Revision(from.u64("revision")?)),
         6 => Ok(WriteMode::WaitUntilAbsent),
         7 => Ok(WriteMode::RestoredSibling),
+        8 => Ok(WriteMode::Present),
         tag => Err(unknown_tag("write mode", tag)),
     }
 }
 
-fn put_field_change(out: &mut BytesMut, (name, change): &(Arc<str>, FieldChange)) {
-    put_bytes16(out, name.as_bytes());
+fn put_field_change(out: &mut BytesMut, change: &FieldChange) {
     match change {
         FieldChange::Set(value) => {
             out.put_u8(0);
@@ -586,16 +605,14 @@ fn put_field_change(out: &mut BytesMut, (name, change): &(Arc<str>, FieldChange)
     }
 }
 
-fn get_field_change(from: &mut Reader) -> Result<(Arc<str>, FieldChange)> {
-    let name = from.str("field name", MAX_FIELD_NAME_BYTES)?.into();
-    let change = match from.u8("field change")? {
+fn get_field_change(from: &mut Reader) -> Result<FieldChange> {
+    Ok(match from.u8("field change")? {
         0 => FieldChange::Set(from.value()?),
         1 => FieldChange::Remove,
         2 => FieldChange::Add(from.u64("amount")?.cast_signed()),
         3 => FieldChange::SetCount(from.u64("count")?.cast_signed()),
         tag => return Err(unknown_tag("field change", tag)),
-    };
-    Ok((name, change))
+    })
 }
 
 fn put_saved_value(out: &mut BytesMut, SavedValue { field, value, expires_at }: &SavedValue) {
@@ -656,6 +673,15 @@ fn put_change(out: &mut BytesMut, change: &Change) {
             out.put_u64_le(program.tenant);
             put_bytes32(out, &program.code);
         }
+        Change::Patch(patch) => {
+            out.put_u8(5);
+            put_write_mode(out, &patch.mode);
+            out.put_u8(patch.clears_ttl.into());
+            put_list(out, patch.changes.iter(), |out, (name, change)| {
+                put_bytes32(out, name);
+                put_field_change(out, change);
+            });
+        }
     }
 }
 
@@ -682,6 +708,13 @@ fn get_change(from: &mut Reader) -> Result<Change> {
             let code = from.bytes32("code", MAX_REQUEST_FRAME_BYTES)?;
             Change::Program(Box::new(Program { code: from.to_bytes(code), effect, tenant }))
         }
+        5 => Change::Patch(Box::new(HashPatch {
+            mode: get_write_mode(from)?,
+            clears_ttl: from.flag("patch flags")?,
+            changes: from.list("fields of a patch", MAX_HASH_FIELDS, 4 + 1, |from| {
+                Ok((from.bytes32("field name", MAX_VALUE_BYTES)?.into(), get_field_change(from)?))
+            })?,
+        })),
         tag => return Err(unknown_tag("change", tag)),
     })
 }

@@ -5,12 +5,13 @@ use sloop_client::Client;
 use sloop_wire::quorum::parse_quorum;
 
 use super::run::CommandResult;
-use super::write::write;
+use super::write::{write, write_mode};
 use crate::command::CliError;
 use crate::format::key;
 use crate::options;
 
 /// Set, remove and add to the fields of a key. The changes apply together, and other fields stay as they are.
+/// For a linearizable key, print its new revision.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "patch", help_triggers("-h", "--help"))]
 pub(crate) struct Patch {
@@ -32,6 +33,18 @@ pub(crate) struct Patch {
     /// time to live of the key, such as 30m, or `never`; on its own, it renews the key (default: unchanged)
     #[argh(option)]
     ttl: Option<String>,
+    /// patch only if the linearizable key has no value
+    #[argh(switch)]
+    if_absent: bool,
+    /// patch only if the linearizable key has a value
+    #[argh(switch)]
+    if_present: bool,
+    /// patch only if the linearizable key has this revision, from `sloop get --revision`; 0 means no value
+    #[argh(option)]
+    if_revision: Option<u64>,
+    /// patch only if the linearizable key has not changed since `sloop get --context` printed this context
+    #[argh(option)]
+    if_unchanged: Option<String>,
     /// number of replicas to wait for, or `local` (default: the cluster's W)
     #[argh(option, from_str_fn(parse_quorum))]
     quorum: Option<u8>,
@@ -54,7 +67,8 @@ impl Patch {
             Some("never") => client.patch(&key, patch.clear_ttl()),
             Some(ttl) => client.patch(&key, patch).ttl(options::parse_duration_arg("--ttl", ttl)?),
         };
-        write(&key, false, operation.quorum(self.quorum.unwrap_or(0)), self.json).await
+        let mode = write_mode(None, self.if_unchanged, self.if_revision, self.if_absent, self.if_present)?;
+        write(&key, false, operation.context(mode).quorum(self.quorum.unwrap_or(0)), self.json).await
     }
 }
 

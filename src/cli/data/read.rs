@@ -100,11 +100,15 @@ impl Get {
         }
         if self.json {
             result.output.line(&entry_json(entry).to_string());
+        } else if !entry.hash().is_empty() {
+            for (name, value) in entry.hash() {
+                result.output.line(&field_line(name, value));
+            }
         } else if let Some(latest) = entry.latest() {
             result.output.bytes(latest.value.as_bytes());
         } else {
             for (field, sibling) in entry.reply().latest_fields() {
-                result.output.line(&format!("{}={}", escape(field.name.as_bytes()), escape(sibling.value.as_bytes())));
+                result.output.line(&field_line(field.name.as_bytes(), sibling.value.as_bytes()));
             }
         }
         if !self.json && entry.latest().is_some() && entry.reply().has_fields() {
@@ -112,7 +116,7 @@ impl Get {
         }
         if self.verbose {
             result.notes.push(describe_quorum(entry));
-            if let Some(time) = entry.reply().fields_expire_at {
+            if let Some(time) = entry.reply().fields_expiry() {
                 result.notes.push(format!("the fields expire at {}", format_time(time)));
             }
         }
@@ -128,6 +132,10 @@ impl Get {
         }
         result
     }
+}
+
+fn field_line(name: &[u8], value: &[u8]) -> String {
+    format!("{}={}", escape(name), escape(value))
 }
 
 /// Describes how a read was served.
@@ -161,7 +169,7 @@ fn entry_json(entry: &Entry) -> Json {
         "context": BASE64.encode(entry.context()),
         "level": quorum_fields(entry.quorum_report()),
     });
-    if let Some(time) = entry.reply().fields_expire_at {
+    if let Some(time) = entry.reply().fields_expiry() {
         fields["fieldsExpireAtMillis"] = time.0.into();
     }
     let fields = merge_json(fields, FieldsJson::of(entry.reply()).map_or(json!({}), |fields| json!(fields)));

@@ -52,6 +52,9 @@ pub(crate) struct Put {
     /// write only if the linearizable key has no value
     #[argh(switch)]
     if_absent: bool,
+    /// write only if the linearizable key has a value
+    #[argh(switch)]
+    if_present: bool,
     /// with --if-absent, wait until the linearizable key has no value, for up to --deadline (at most 60s)
     #[argh(switch)]
     wait: bool,
@@ -72,7 +75,8 @@ pub(crate) struct Put {
 impl Put {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let key = key(&self.key, self.hex)?;
-        let mode = match write_mode(self.context, self.if_unchanged, self.if_revision, self.if_absent)? {
+        let mode = match write_mode(self.context, self.if_unchanged, self.if_revision, self.if_absent, self.if_present)?
+        {
             WriteMode::Absent if self.wait => WriteMode::WaitUntilAbsent,
             _ if self.wait => return Err(CliError::usage("--wait needs --if-absent")),
             mode => mode,
@@ -131,20 +135,22 @@ fn value(text: Option<String>, file: Option<&Path>) -> Result<Value, CliError> {
 }
 
 /// Derives the write mode from the command-line options.
-fn write_mode(
+pub(super) fn write_mode(
     context_arg: Option<String>,
     if_unchanged: Option<String>,
     if_revision: Option<u64>,
     if_absent: bool,
+    if_present: bool,
 ) -> Result<WriteMode, CliError> {
-    match (context_arg.as_deref(), if_unchanged.as_deref(), if_revision, if_absent) {
-        (None, None, None, false) => Ok(WriteMode::Blind),
-        (None, None, None, true) => Ok(WriteMode::Absent),
-        (None, None, Some(revision), false) => Ok(WriteMode::Revision(revision)),
-        (None, Some(text), None, false) => context("--if-unchanged", text).map(WriteMode::Unchanged),
-        (Some("none"), None, None, false) => Ok(WriteMode::Sibling),
-        (Some(text), None, None, false) => context("--context", text).map(WriteMode::Context),
-        _ => Err(CliError::usage("pass only one of --context, --if-unchanged, --if-revision and --if-absent")),
+    match (context_arg.as_deref(), if_unchanged.as_deref(), if_revision, if_absent, if_present) {
+        (None, None, None, false, false) => Ok(WriteMode::Blind),
+        (None, None, None, false, true) => Ok(WriteMode::Present),
+        (None, None, None, true, false) => Ok(WriteMode::Absent),
+        (None, None, Some(revision), false, false) => Ok(WriteMode::Revision(revision)),
+        (None, Some(text), None, false, false) => context("--if-unchanged", text).map(WriteMode::Unchanged),
+        (Some("none"), None, None, false, false) => Ok(WriteMode::Sibling),
+        (Some(text), None, None, false, false) => context("--context", text).map(WriteMode::Context),
+        _ => Err(CliError::usage("pass only one of --context and the options that start with --if")),
     }
 }
 
@@ -233,7 +239,7 @@ impl Del {
         match (&self.key, self.prefix.as_deref(), self.all) {
             (Some(name), None, false) => {
                 let key = key(name, self.hex)?;
-                let mode = write_mode(self.context, self.if_unchanged, self.if_revision, false)?;
+                let mode = write_mode(self.context, self.if_unchanged, self.if_revision, false, false)?;
                 let delete = client.delete(&key).context(mode);
                 write(&key, true, delete.quorum(self.quorum.unwrap_or(0)), self.json).await
             }

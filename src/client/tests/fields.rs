@@ -87,6 +87,37 @@ async fn ttl_outlasts_the_last_field_until_it_is_cleared() {
     assert_eq!(client.get("k").await.unwrap().fields_expire_at(), None);
 }
 
+#[tokio::test]
+async fn patch_of_a_linearizable_key_takes_conditions() {
+    let (_node, client) = start_node().await;
+    let patch = || client.patch("=k", Patch::new().set("user", "ada").add("n", 1));
+    let is_refused =
+        |result: Result<WriteResult>| matches!(result, Err(Error::Server(error)) if error.revision().is_some());
+    assert!(is_refused(patch().if_present().await));
+    let created = patch().if_absent().ttl(Duration::from_secs(60)).await.unwrap();
+    assert!(is_refused(patch().if_absent().await));
+    patch().context(&created).await.unwrap();
+    assert!(is_refused(patch().if_revision(created.revision()).await));
+
+    let entry = client.get("=k").await.unwrap();
+    assert_eq!(entry.fields(), [("user", &"ada".into()), ("n", &"2".into())].into());
+    assert_eq!(entry.hash()[0].0, "user");
+    assert!(entry.fields_expire_at().is_some() && entry.fields_expire_at() == entry.expires_at());
+    client.put("ordinary", entry.value().unwrap().unwrap().clone()).await.unwrap();
+    assert!(client.get("ordinary").await.unwrap().fields().is_empty());
+}
+
+#[tokio::test]
+async fn retried_pipeline_of_patches_gets_its_replies() {
+    let (node, client) = start_node().await;
+    client.get("=k").await.unwrap();
+    node.inject(Fault::DropResponse).await;
+    let patches = [Patch::new().add("n", 1), Patch::new().remove("n"), Patch::new().add("n", 5)];
+    let results = client.patch_many(patches.map(|patch| ("=k", patch))).await;
+    assert_eq!(Vec::from_iter(results.into_iter().map(|result| result.unwrap().revision() > 0)), [true, false, true]);
+    assert_eq!(client.get("=k").await.unwrap().fields()["n"], "5");
+}
+
 #[test]
 fn older_node_gets_only_patches_that_it_can_decode() {
     let patch = |ttl, expiry| {

@@ -134,9 +134,8 @@ pub(super) fn precondition(headers: &HeaderMap) -> Result<Option<WriteMode>> {
     match (entity_tags(headers, IF_MATCH).as_deref(), entity_tags(headers, IF_NONE_MATCH).as_deref()) {
         (None, None) => Ok(None),
         (None, Some([tag])) if tag == "*" => Ok(Some(WriteMode::Absent)),
-        (Some([tag]), None) if tag != "*" => {
-            Ok(Some(WriteMode::Revision(parse_revision_tag(tag).unwrap_or(UNMATCHED_REVISION))))
-        }
+        (Some([tag]), None) if tag == "*" => Ok(Some(WriteMode::Present)),
+        (Some([tag]), None) => Ok(Some(WriteMode::Revision(parse_revision_tag(tag).unwrap_or(UNMATCHED_REVISION)))),
         (_, Some(_)) => Err(ApiError::UnsupportedPrecondition { header: IF_NONE_MATCH }),
         (Some(_), None) => Err(ApiError::UnsupportedPrecondition { header: IF_MATCH }),
     }

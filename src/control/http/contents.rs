@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use axum::body::Body;
+use axum::http::Uri;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sloop_resp::Contents;
@@ -19,7 +20,7 @@ use sloop_wire::types::{Key, WallTime};
 use super::access::AuthorizedRequest;
 use super::conditional::Representation;
 use super::response::Base64;
-use super::{ApiError, Result, kv, request, response};
+use super::{ApiError, Result, kv, patch, request, response};
 
 const PATH: &str = "/admin/contents";
 const FORM: &str = r#"{"context": "..", "from": ["DOT"], "valueBase64": ".."}"#;
@@ -117,6 +118,11 @@ pub(super) async fn put(AuthorizedRequest { state, requester, uri, headers }: Au
     let (current, _reservation) = budget.read(|| kv::read(&state, &requester, get.clone()), size).await?;
     let put = response::offload_if_large(bytes, move || replace.into_put(key, context, &current)).await?;
     kv::write(&state, &requester, &headers, Request::Put(put)).await
+}
+
+pub(super) async fn patch(request: AuthorizedRequest, body: Body) -> Result {
+    let key = request::key_or_hex(&request.uri, PATH)?;
+    patch::apply(request, key, &Uri::from_static(PATH), body).await
 }
 
 impl ReplaceValuesRequest {

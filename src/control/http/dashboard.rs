@@ -26,7 +26,7 @@ macro_rules! file {
     };
 }
 
-const FILES: [File; 21] = [
+const FILES: [File; 22] = [
     ("/", HTML, include_str!("../dashboard/index.html")),
     file!("style.css", STYLE),
     file!("api.js", SCRIPT),
@@ -43,6 +43,7 @@ const FILES: [File; 21] = [
     file!("views/copies.js", SCRIPT),
     file!("views/editor.js", SCRIPT),
     file!("views/experiments.js", SCRIPT),
+    file!("views/hash_editor.js", SCRIPT),
     file!("views/key.js", SCRIPT),
     file!("views/key_list.js", SCRIPT),
     file!("views/keys.js", SCRIPT),

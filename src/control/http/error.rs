@@ -30,7 +30,7 @@ pub(super) enum ApiError {
     UnsupportedEncoding { encoding: String },
     #[error(
         "this form of {header} is not supported, and nothing was written. A write of a linearizable key accepts \
-         If-None-Match: *, or If-Match with one ETag of the key"
+         If-None-Match: *, or If-Match with * or one ETag of the key"
     )]
     UnsupportedPrecondition { header: HeaderName },
     #[error("If-Match does not match the current ETag, and nothing was done: read again to get it")]

@@ -18,7 +18,10 @@ pub struct FieldsJson<'a> {
     /// The latest value of each other field, in base64.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     fields_base64: BTreeMap<&'a str, String>,
-    /// The count of each counter.
+    /// The fields of a linearizable key whose names are not UTF-8. Both names and values are in base64.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    binary_fields: BTreeMap<String, String>,
+    /// The count of each counter. A linearizable key has its numbers among its fields.
     counters: BTreeMap<&'a str, i64>,
 }
 
@@ -34,21 +37,34 @@ pub struct FieldName {
     pub counter: Option<String>,
 }
 
-impl FieldsJson<'_> {
+impl<'a> FieldsJson<'a> {
     /// Returns `None` if the key has no fields.
-    pub fn of(result: &ReadResult) -> Option<FieldsJson<'_>> {
+    pub fn of(result: &'a ReadResult) -> Option<FieldsJson<'a>> {
+        if let Some(hash) = result.hash() {
+            let mut json = FieldsJson::default();
+            for [name, value] in hash {
+                match str::from_utf8(name) {
+                    Ok(name) => json.insert(name, value),
+                    Err(_) => _ = json.binary_fields.insert(BASE64.encode(name), BASE64.encode(value)),
+                }
+            }
+            return Some(json);
+        }
         let mut json = result.has_fields().then(FieldsJson::default)?;
         for (Field { name, .. }, sibling) in result.latest_fields() {
-            let bytes = sibling.value.as_bytes();
-            if let Some(count) = sibling.count() {
-                json.counters.insert(name, count);
-            } else if let Ok(text) = str::from_utf8(bytes) {
-                json.fields.insert(name, text);
-            } else {
-                json.fields_base64.insert(name, BASE64.encode(bytes));
+            match sibling.count() {
+                Some(count) => _ = json.counters.insert(name, count),
+                None => json.insert(name, sibling.value.as_bytes()),
             }
         }
         Some(json)
+    }
+
+    fn insert(&mut self, name: &'a str, value: &'a [u8]) {
+        match str::from_utf8(value) {
+            Ok(text) => _ = self.fields.insert(name, text),
+            Err(_) => _ = self.fields_base64.insert(name, BASE64.encode(value)),
+        }
     }
 }
 

@@ -127,7 +127,7 @@ pub(super) async fn local_versions(state: &AppState, requester: &Requester, key:
 
 pub(super) async fn write(state: &AppState, requester: &Requester, headers: &HeaderMap, request: Request) -> Result {
     let tombstone = matches!(request, Request::Delete(_));
-    let tagged = matches!(request, Request::Put(_)).then(|| negotiate(headers));
+    let tagged = matches!(request, Request::Put(_) | Request::Edit(_)).then(|| negotiate(headers));
     match send_write(state, requester, request).await? {
         Reply::Write(written) => response::write_response(&state.node, tombstone, &written, tagged),
         other => unreachable!("unexpected reply to a write: {other:?}"),

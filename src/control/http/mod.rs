@@ -237,7 +237,7 @@ fn routes() -> Vec<(&'static str, Policy, MethodRouter<Arc<AppState>>)> {
         ("/health/fast", Policy::Authenticated, get(admin::fast)),
         ("/admin/health", Policy::Authenticated, get(admin::ready)),
         ("/admin/info", Policy::Authenticated, get(admin::info)),
-        ("/admin/contents", Policy::Authenticated, get(contents::get).put(contents::put)),
+        ("/admin/contents", Policy::Authenticated, get(contents::get).put(contents::put).patch(contents::patch)),
         ("/admin/cluster", Policy::Cluster, get(cluster::cluster)),
         ("/admin/node", Policy::Cluster, get(node_stats::get)),
         ("/admin/live", Policy::Cluster, get(overview::get)),

@@ -60,7 +60,7 @@ const CHANGE_REJECTED: ErrorResponse = (409, "the change is not possible now; th
 const FEED_DISABLED: ErrorResponse = (409, "a node lacks the setting change_retention, or an upgrade is unfinished");
 const EXPIRED: ErrorResponse = (410, "the cursor has expired: start again without one");
 const CHANGED: ErrorResponse =
-    (412, "the precondition failed: the key has a value (If-None-Match) or has changed (If-Match)");
+    (412, "the precondition failed: the key has a value (If-None-Match), or has changed or none (If-Match)");
 const TOO_LARGE: ErrorResponse = (413, "the value is larger than 10 MiB");
 const ENCODED: ErrorResponse = (415, "the body has a Content-Encoding");
 const UNREADABLE: ErrorResponse = (500, "the node cannot read its data");
@@ -192,7 +192,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         parameter("header", "X-Sloop-Context", "the same as context in the body", &nonempty),
         parameter("header", "X-Sloop-Op-Id", "the same as opId in the body", &matching(OPERATION_ID)),
         idempotency_key(),
-        parameter("header", "If-Match", "one ETag: write only if the = key has not changed since", &string),
+        parameter("header", "If-Match", "write only if the = key has this ETag or, for *, a value", &string),
     ];
     let write_parameters = [vec![key.clone()], request_options("w"), write_options].concat();
     let digits = matching("^[0-9]+$");
@@ -205,11 +205,11 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
     ];
     let put_parameters = [write_parameters.clone(), put_options].concat();
     let patch_options = vec![
+        parameter("header", "If-None-Match", "*: write only if the = key has no value", &matching("^\\*$")),
         parameter("header", "X-Sloop-Ttl", "time to live of the key, such as 30m, or never to clear it", &nonempty),
         parameter("header", "X-Sloop-Expires-At", "the key's expiry, in milliseconds since the Unix epoch", &digits),
     ];
-    let mut patch_parameters = [write_parameters.clone(), patch_options].concat();
-    patch_parameters.retain(|parameter| ["If-Match", "X-Sloop-Context"].iter().all(|name| parameter["name"] != *name));
+    let patch_parameters = [write_parameters.clone(), patch_options].concat();
     let token = json!({"type": "integer", "format": "int64", "minimum": i64::MIN, "maximum": i64::MAX});
     let powers_of_two: Vec<u32> = (0..=15).map(|exponent| 1 << exponent).collect();
     let leaves = json!({"type": "integer", "enum": powers_of_two, "default": 1_024});
@@ -270,11 +270,11 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
             .response(200, "the value was written", &written)
             .with_headers(200, &["ETag", "X-Sloop-Context", "X-Sloop-Level"])
             .errors(WRITE),
-        Operation::new("patch", "/kv/{key}", "patch", "keys", "Change the fields or the TTL of an ordinary key.")
+        Operation::new("patch", "/kv/{key}", "patch", "keys", "Change the fields or the TTL of a key.")
             .parameters(&patch_parameters)
             .body(&json_of::<PatchRequest>(requests))
             .response(200, "the patch was applied", &written)
-            .with_headers(200, &["X-Sloop-Context", "X-Sloop-Level"])
+            .with_headers(200, &["ETag", "X-Sloop-Context", "X-Sloop-Level"])
             .errors(WRITE),
         Operation::new("delete", "/kv/{key}", "delete", "keys", "Delete the values of a key.")
             .parameters(&write_parameters)
@@ -339,6 +339,11 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
             .response(200, "the value was written", &written)
             .errors(WRITE)
             .errors(&[(409, "the key is read-only or too large"), (412, "a value in `from` no longer exists")]),
+        Operation::new("patch", "/admin/contents", "patchContents", "keys", "Change fields that the dashboard shows.")
+            .parameters(slice::from_ref(&hex))
+            .required_body(&json_of::<PatchRequest>(requests))
+            .response(200, "the patch was applied", &written)
+            .errors(WRITE),
         cluster("/admin/experiments", "experiments", "List this node's experiments.")
             .response(200, "all experiments, newest first", &experiments)
             .errors(&[MALFORMED]),

@@ -4,11 +4,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, Uri};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use sloop_wire::limits::MAX_FIELDS;
-use sloop_wire::message::{FieldChange, Patch, PatchTtl, Request, ServerError, WriteMode};
+use sloop_wire::limits::{MAX_FIELDS, MAX_HASH_FIELDS};
+use sloop_wire::message::{Change, Edit, FieldChange, Patch, PatchTtl, Request, ServerError};
 use sloop_wire::types::{Key, Value};
 
 use super::access::AuthorizedRequest;
@@ -17,7 +17,7 @@ use super::{ApiError, Result, kv, response};
 
 const FORM: &str = r#"{"set": {"NAME": "TEXT"}, "setBase64": {..}, "remove": ["NAME"], "add": {"NAME": 1}}"#;
 
-/// Changes to fields, which a patch with a TTL can omit. Each name has 1 to 255 bytes, and may occur only once.
+/// Changes to fields, which a patch with a TTL can omit. Each name may occur only once.
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -34,31 +34,42 @@ pub(super) struct PatchRequest {
     /// The counters to add to, with the amounts.
     #[cfg_attr(test, schemars(with = "Option<std::collections::BTreeMap<String, i64>>"))]
     add: Option<Members<i64>>,
+    /// Only for a linearizable key: whether all names are in base64, so that they can be any bytes.
+    names_in_base64: Option<bool>,
+    /// Only for a linearizable key: the context of a read, since which the key must not have changed.
+    context: Option<String>,
     /// Idempotency key: a retry with the same ID and key is deduplicated.
     #[cfg_attr(test, schemars(length(min = 1, max = 255)))]
     op_id: Option<String>,
 }
 
-pub(super) async fn patch(
-    AuthorizedRequest { state, requester, uri, mut headers }: AuthorizedRequest,
-    body: Body,
-) -> Result {
-    let key = request::key(&uri, "/kv/")?;
-    requester.access.check_write(&key)?;
-    let ttl = if request::take_ttl_never(&mut headers)? { PatchTtl::Clear } else { PatchTtl::Key };
-    let options = request::options(&uri, &headers, "w")?;
-    let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
-    let (patch, headers) = response::offload_if_large(body.len(), move || (parse(key, &headers, &body), headers)).await;
-    kv::write(&state, &requester, &headers, Request::Patch(Patch { ttl, options, ..patch? })).await
+pub(super) async fn patch(request: AuthorizedRequest, body: Body) -> Result {
+    let key = request::key(&request.uri, "/kv/")?;
+    let uri = request.uri.clone();
+    apply(request, key, &uri, body).await
 }
 
-fn parse(key: Key, headers: &HeaderMap, body: &[u8]) -> Result<Patch> {
+/// Patches `key` with the options in the query of `uri`.
+pub(super) async fn apply(
+    AuthorizedRequest { state, requester, mut headers, .. }: AuthorizedRequest,
+    key: Key,
+    uri: &Uri,
+    body: Body,
+) -> Result {
+    requester.access.check_write(&key)?;
+    let ttl = if request::take_ttl_never(&mut headers)? { PatchTtl::Clear } else { PatchTtl::Key };
+    let patch = Patch { ttl, options: request::options(uri, &headers, "w")?, ..Patch::new(key, Vec::new()) };
+    let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
+    let (request, headers) =
+        response::offload_if_large(body.len(), move || (parse(patch, &headers, &body), headers)).await;
+    kv::write(&state, &requester, &headers, request?).await
+}
+
+/// Completes `patch` with the changes, the condition and the operation ID.
+fn parse(patch: Patch, headers: &HeaderMap, body: &[u8]) -> Result<Request> {
     let json: PatchRequest = request::parse_json_object(if body.is_empty() { b"{}" } else { body }, FORM)?;
-    let WriteOptions { mode: WriteMode::Blind, operation } =
-        request::write_options(&key, headers, None, json.op_id.as_deref())?
-    else {
-        return Err(ApiError::malformed("a patch has no context or precondition: send none"));
-    };
+    let WriteOptions { mode, operation } =
+        request::write_options(&patch.key, headers, json.context.as_deref(), json.op_id.as_deref())?;
     let set = |bytes: Vec<u8>| Value::new(bytes).map(FieldChange::Set).map_err(ServerError::from);
     let mut changes = Vec::new();
     for (name, text) in json.set.unwrap_or_default().0 {
@@ -69,7 +80,16 @@ fn parse(key: Key, headers: &HeaderMap, body: &[u8]) -> Result<Patch> {
     }
     changes.extend(json.remove.unwrap_or_default().0.into_iter().map(|name| (name, FieldChange::Remove)));
     changes.extend(json.add.unwrap_or_default().0.into_iter().map(|(name, amount)| (name, FieldChange::Add(amount))));
-    Ok(Patch { operation, ..Patch::new(key, changes) })
+    let mut request = Patch { changes, operation, ..patch }.into_request(mode)?;
+    if json.names_in_base64 == Some(true) {
+        let Request::Edit(Edit { change: Change::Patch(patch), .. }) = &mut request else {
+            return Err(ApiError::malformed("the field names of an ordinary key are text: omit namesInBase64"));
+        };
+        for (name, _) in &mut patch.changes {
+            *name = request::decode_base64("a field name", &String::from_utf8_lossy(name))?.into();
+        }
+    }
+    Ok(request)
 }
 
 /// The members of a JSON object. A map would hide a name that occurs twice.
@@ -81,9 +101,12 @@ struct Names(Vec<Arc<str>>);
 
 /// Stops early, because a large body of short names would take many times its size in memory.
 fn collect_fields<T, E: Error>(mut next: impl FnMut() -> Result<Option<T>, E>) -> Result<Vec<T>, E> {
-    let fields: Vec<T> = std::iter::from_fn(|| next().transpose()).take(MAX_FIELDS + 1).collect::<Result<_, E>>()?;
-    if fields.len() > MAX_FIELDS {
-        return Err(E::custom(format!("a patch can change at most {MAX_FIELDS} fields")));
+    let fields: Vec<T> =
+        std::iter::from_fn(|| next().transpose()).take(MAX_HASH_FIELDS + 1).collect::<Result<_, E>>()?;
+    if fields.len() > MAX_HASH_FIELDS {
+        return Err(E::custom(format!(
+            "a patch can change at most {MAX_FIELDS} fields, or {MAX_HASH_FIELDS} of a = key"
+        )));
     }
     Ok(fields)
 }

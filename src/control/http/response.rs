@@ -86,7 +86,7 @@ pub(super) struct GetResponse<'a> {
     /// When the fields and counters expire, in milliseconds since the Unix epoch. Omitted if the key has no TTL.
     #[serde(skip_serializing_if = "Option::is_none")]
     fields_expire_at_millis: Option<u64>,
-    /// The value of the sibling with the latest timestamp. Omitted if the key has only fields.
+    /// The value of the sibling with the latest timestamp. Omitted if an ordinary key has only fields.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<Base64<'a>>,
     /// For each node, the number of its writes that the context covers.
@@ -252,7 +252,7 @@ impl GetResponse<'_> {
         GetResponse {
             found: true,
             fields: FieldsJson::of(result),
-            fields_expire_at_millis: result.fields_expire_at.map(|time| time.0),
+            fields_expire_at_millis: result.fields_expiry().map(|time| time.0),
             value_base64: latest(result).map(|sibling| Base64(sibling.value.as_bytes())),
             vector_clock,
             context: Base64(&result.context),
@@ -283,6 +283,8 @@ pub(super) fn get_size(result: &ReadResult, representation: Representation) -> u
         Representation::Json if result.has_fields() => {
             result.siblings.iter().map(|sibling| sibling.bytes() * if sibling.field.is_some() { 8 } else { 3 }).sum()
         }
+        // A hash also appears twice in base64.
+        Representation::Json if result.hash().is_some() => 9 * value.map_or(0, Value::len),
         Representation::Json => base64_bytes(result.siblings.iter().map(|sibling| &sibling.value).chain(value)),
         Representation::Raw => value.map_or(0, Value::len),
     }
@@ -333,7 +335,7 @@ pub(super) fn get_raw(result: &ReadResult, permit: Option<Reservation>) -> Resul
     Ok(response)
 }
 
-/// Builds the response to a PUT, PATCH or DELETE. Only a PUT gets an entity tag, for the representation `tagged`.
+/// Builds the response to a PUT, PATCH or DELETE. It gets an entity tag for the representation `tagged`, if any.
 pub(super) fn write_response(
     node: &NodeContext,
     tombstone: bool,

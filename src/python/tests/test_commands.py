@@ -353,6 +353,34 @@ def test_ttl_of_a_patch_belongs_to_the_key(client, key):
     wait_until(lambda: not client.get(key))
 
 
+def test_patch_of_a_linearizable_key_takes_conditions(client):
+    key, fields = "=patched", {b"z": b"\r\n" * 100, b"\xff" * 300: b"", b"": b"1"}
+    client.delete(key)
+    with pytest.raises(sloop.PreconditionFailed, match="has no value"):
+        client.patch(key, set=fields, if_present=True)
+    created = client.patch(key, set=fields, if_absent=True, ttl=3600)
+    *_, entry = (
+        client.pipeline().patch(key, add={"": 1}, if_unchanged=created).patch(key, add={"": 2}).get(key).execute()
+    )
+    assert list(entry.fields.items()) == list({**fields, b"": b"4"}.items())
+    assert entry.fields_expire_at == created.expires_at
+    for condition in [{"if_absent": True}, {"if_revision": created.revision}]:
+        with pytest.raises(sloop.PreconditionFailed):
+            client.patch(key, remove=["z"], **condition)
+    assert client.patch(key, ttl=math.inf).expires_at is None
+    assert client.patch(key, remove=fields).revision == 0
+    for other in [entry.value + b"!", entry.value[:-1], b"text"]:
+        client.put(key, other)
+        assert client.get(key).fields == {}
+
+
+def test_older_node_cannot_patch_a_linearizable_key(client, monkeypatch):
+    monkeypatch.setattr("sloop._pool.HASHES", 0)
+    with pytest.raises(ServerError, match="too old") as raised:
+        client.patch("=patched", add={"n": 1})
+    assert raised.value.nothing_written
+
+
 def test_older_node_cannot_clear_a_ttl(client, key, monkeypatch):
     monkeypatch.setattr("sloop._pool.KEY_TTL", 0)
     with pytest.raises(ServerError, match="too old") as raised:

@@ -39,7 +39,7 @@ use sloop_wire::codec::{
     put_varint, unknown_tag,
 };
 use sloop_wire::limits::{MAX_FIELD_NAME_BYTES, MAX_OPERATION_ID_BYTES, MAX_VALUE_BYTES};
-use sloop_wire::message::Field;
+use sloop_wire::message::{EditError, Field};
 use sloop_wire::types::{ActorId, Dot, NodeId, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
@@ -67,8 +67,18 @@ const KEY_TTL: u8 = 4;
 const SUM: u8 = 5;
 const REMOVALS: u8 = 6;
 
-const VERDICTS: [Verdict; 6] =
-    [Verdict::Written, Verdict::Deleted, Verdict::Rejected, Verdict::NotAnInteger, Verdict::Overflow, Verdict::Lost];
+const VERDICTS: [Verdict; 10] = [
+    Verdict::Written,
+    Verdict::Deleted,
+    Verdict::Rejected,
+    Verdict::Failed(EditError::NotAnInteger),
+    Verdict::Failed(EditError::Overflow),
+    Verdict::Lost,
+    Verdict::Failed(EditError::NotAHash),
+    Verdict::Failed(EditError::FieldNotAnInteger),
+    Verdict::Failed(EditError::TooManyFields),
+    Verdict::Failed(EditError::TooLarge),
+];
 
 const MIN_RANGE_BYTES: usize = 8 + 1 + 1;
 const MIN_REPLACED_BYTES: usize = 8 + 1;

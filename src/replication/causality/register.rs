@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_wire::message::EditError;
 use sloop_wire::types::{ActorId, Dot, NodeId, Value, WallTime};
 use smallvec::smallvec;
 
@@ -93,10 +94,8 @@ pub enum Verdict {
     /// Its condition did not hold, or its expiry was invalid.
     #[default]
     Rejected,
-    /// It is an add, and the value was not an integer.
-    NotAnInteger,
-    /// It is an add, and the sum would have overflowed.
-    Overflow,
+    /// It is an edit that could not be applied to the value.
+    Failed(EditError),
     /// Its reply had a previous value that is too large to store.
     Lost,
 }
@@ -240,7 +239,7 @@ mod tests {
             let result = |writer| OperationResult {
                 writer,
                 number: counter,
-                verdict: Verdict::Overflow,
+                verdict: Verdict::Failed(EditError::Overflow),
                 sum: -1,
                 expires_at: (writer == 1).then_some(WallTime(5)),
                 previous: value.clone(),

@@ -78,7 +78,11 @@ impl PendingWrite {
             WriteMode::Sibling => Supersedes::Nothing,
             WriteMode::RestoredSibling => Supersedes::NothingInRestore,
             WriteMode::Context(token) => Supersedes::Seen(decode_context(state, &token, &key, operation.as_ref())?),
-            WriteMode::Unchanged(_) | WriteMode::Absent | WriteMode::Revision(_) | WriteMode::WaitUntilAbsent => {
+            WriteMode::Unchanged(_)
+            | WriteMode::Absent
+            | WriteMode::Revision(_)
+            | WriteMode::WaitUntilAbsent
+            | WriteMode::Present => {
                 unreachable!("a conditional write of an ordinary key is invalid")
             }
         };

@@ -21,7 +21,7 @@ pub(super) struct Edited {
 }
 
 /// Applies a change with the `requested` expiry to the `current` value of its key. Returns `None` if its condition does
-/// not hold, or if a touch or delete finds no value.
+/// not hold, or if a touch or delete finds no value. The caller checks the mode of a patch, like that of a put.
 pub(super) fn apply_edit(
     change: &Change,
     requested: Option<WallTime>,
@@ -41,6 +41,11 @@ pub(super) fn apply_edit(
         }
         (Change::Set { value, condition, keeps_expiry }, _) if may_set(*condition, current.is_some()) => {
             (Some(value.clone()), if *keeps_expiry { kept } else { requested })
+        }
+        (Change::Patch(patch), _) => {
+            let value = patch.apply(current.map(|current| current.value))?;
+            let expires_at = if value.is_none() || patch.clears_ttl { None } else { requested.or(kept) };
+            (value, expires_at)
         }
         (Change::Delete, Some(_)) => (None, None),
         _ => return Ok(None),

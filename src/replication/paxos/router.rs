@@ -594,9 +594,9 @@ fn accept_client_id(state: &ShardState, request: &mut Request) -> Result<(), Ser
     Ok(())
 }
 
-/// Rejects a pipeline while there may be nodes that do not know it.
+/// Rejects a pipeline, a patch or a write on condition of a value while there may be nodes that do not know it.
 fn check_version(state: &ShardState, request: &Request) -> Result<(), ServerError> {
-    if request.is_pipeline() && state.view.version < ClusterVersion::FIFTH {
+    if state.view.version < ClusterVersion::FIFTH && (request.is_pipeline() || request.needs_hashes()) {
         return Err(ServerError::NotFinalized { needed: ClusterVersion::FIFTH.0, active: state.view.version.0 });
     }
     Ok(())

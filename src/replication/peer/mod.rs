@@ -577,6 +577,7 @@ impl PeerRequest {
 pub(crate) fn has_large_value(request: &Request) -> bool {
     request.value().is_some_and(|value| value.len() >= MIN_LARGE_SET_BYTES)
         || matches!(request, Request::Patch(patch) if patch.bytes() >= MIN_LARGE_SET_BYTES)
+        || request.hash_patch().is_some_and(|patch| patch.bytes() >= MIN_LARGE_SET_BYTES)
 }
 
 /// Why a peer rejected a request.

@@ -221,7 +221,9 @@ impl Access {
         self.require(if may_write { Permission::Write } else { Permission::Read })?;
         // The reply to these edits reveals the stored value.
         if let Request::Edit(edit) = request
-            && (edit.returns_previous || matches!(edit.change, Change::Add(_) | Change::Program(_)))
+            && (edit.returns_previous
+                || matches!(edit.change, Change::Add(_) | Change::Program(_))
+                || request.hash_patch().is_some_and(|patch| patch.adds()))
         {
             self.require(Permission::Read)?;
         }

@@ -38,6 +38,7 @@ pub mod trace;
 mod run_config;
 mod assumptions;
 mod programs;
+mod hashes;
 mod checker;
 mod trace_format;
 mod cluster;

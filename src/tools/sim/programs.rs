@@ -90,14 +90,20 @@ pub(crate) fn from_edit(edit: &Edit, rng: &mut SimRng) -> Option<Request> {
             };
             format!("SET {key} {} GET{condition}{expiry}", String::from_utf8_lossy(value.as_bytes()))
         }
-        (Change::Touch(_) | Change::Program(_), _) => return None,
+        (Change::Touch(_) | Change::Program(_) | Change::Patch(_), _) => return None,
     };
     Some(run_or_script(&command, rng))
 }
 
-/// Returns a program that adds to the only field of a hash, or occasionally a script that tries to and fails.
-pub(crate) fn add_to_hash(key: &Key, delta: i64, rng: &mut SimRng) -> Request {
-    run_or_script(&format!("HINCRBY {} sum {delta}", name(key)), rng)
+/// Returns a program that adds to a field of a hash, or occasionally a script that tries to and fails.
+pub(crate) fn add_to_field(key: &Key, field: &str, delta: i64, rng: &mut SimRng) -> Request {
+    run_or_script(&format!("HINCRBY {} {field} {delta}", name(key)), rng)
+}
+
+/// Returns a program that gives two fields the same value, or occasionally a script that tries to and fails.
+pub(crate) fn set_fields(key: &Key, [first, second]: [&str; 2], value: &Value, rng: &mut SimRng) -> Request {
+    let value = String::from_utf8_lossy(value.as_bytes());
+    run_or_script(&format!("HSET {} {first} {value} {second} {value}", name(key)), rng)
 }
 
 /// Returns a program that runs a command directly or from a script.
@@ -154,6 +160,10 @@ pub(crate) fn equivalent_request(key: &Key, program: &Program) -> Request {
         ["EVAL", CALL_AND_FAIL, ..] => return Request::Get(Get::new(key.clone())),
         ["EVAL", ADD_WITH_TTL, _, _, delta, ttl] => (add(delta), Some(ttl)),
         ["INCRBY" | "HINCRBY", .., delta] => (add(delta), None),
+        ["HSET", .., value] => {
+            let value = Value::new(value.to_owned()).expect("a small value");
+            (Change::Set { value, condition: SetCondition::Always, keeps_expiry: true }, None)
+        }
         ["GETDEL", _] => (Change::Delete, None),
         ["GETEX", _, "PX", ttl] => (Change::Touch(TouchCondition::Always), Some(ttl)),
         ["GETEX", _, "PERSIST"] => (Change::Touch(TouchCondition::Always), None),
@@ -191,7 +201,7 @@ pub(crate) fn equivalent_outcome(result: &EditResult) -> Outcome {
     Ok(Reply::Edit(result))
 }
 
-/// Returns the payload of a bulk string, the value of the last field of a stored hash, or all of a plain value.
-pub(crate) fn last_line(text: &str) -> &str {
+/// Returns the payload of a bulk string, or all of a plain value.
+fn last_line(text: &str) -> &str {
     text.lines().next_back().unwrap_or_default()
 }

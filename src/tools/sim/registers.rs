@@ -1,4 +1,4 @@
-//! The part of the workload that uses linearizable keys: a few registers, a lock, and a series of counters.
+//! The part of the workload that uses linearizable keys: a few registers and hashes, a lock, and a series of counters.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -13,6 +13,7 @@ use sloop_wire::types::{Instant, Key, OperationId, Value};
 use crate::checker::calls::plain_outcomes;
 use crate::checker::counter;
 use crate::cluster::Env;
+use crate::hashes;
 use crate::programs::{self, KEY_PREFIX};
 use crate::rng::SimRng;
 
@@ -84,6 +85,7 @@ impl Registers {
         let is_awake = |key: &Key| !self.resting.contains_key(key);
         let index = if env.rng.per_mille(300) { 1 } else { env.rng.index(KEYS) };
         let key = self.keys[if is_awake(&self.keys[index]) { index } else { 1 }].clone();
+        let key = if env.rng.per_mille(150) { hashes::random_key(&mut env.rng) } else { key };
         let retryable = self.writers[client].retryable.iter().filter(|write| write.key().is_some_and(is_awake));
         let retryable: Vec<&Request> = retryable.collect();
         let request = match env.rng.below(100) {
@@ -193,7 +195,7 @@ impl Registers {
         self.adds += 1;
         let (key, delta) = (counter::key(add), counter::delta(add));
         if counter::is_hash(add) {
-            return programs::add_to_hash(&key, delta, rng);
+            return hashes::add_to_counter(key, delta, rng);
         }
         edit_or_program(Edit::new(key, Change::Add(delta)), rng)
     }
@@ -226,9 +228,14 @@ impl Registers {
         if key == self.keys[0] {
             return self.acquire_lock(rng);
         }
+        if hashes::is_hash(&key) {
+            let revision = self.expected_revision(client, &key, rng);
+            return hashes::random_write(key, self.next_value(rng), random_expiry(rng), revision, rng);
+        }
         let change = match rng.below(100) {
             0..20 => return self.put(key, WriteMode::Blind, rng),
-            20..30 => return self.put(key, WriteMode::Absent, rng),
+            20..27 => return self.put(key, WriteMode::Absent, rng),
+            27..30 => return self.put(key, WriteMode::Present, rng),
             30..45 => {
                 let mode = self.expected_revision(client, &key, rng);
                 return self.put(key, mode, rng);

@@ -53,6 +53,16 @@ pub(super) fn request(request: &Request) -> String {
                     let args: Vec<_> = programs::command(program).iter().map(|arg| arg.trim_end_matches('.')).collect();
                     format!("Program({})", args.join(" "))
                 }
+                Change::Patch(patch) => {
+                    let changes = joined(
+                        patch.changes.iter().map(|(name, change)| format!("{} {change:?}", name.escape_ascii())),
+                    );
+                    format!(
+                        "Patch({changes}){}{}",
+                        if patch.clears_ttl { " without TTL" } else { "" },
+                        mode(&patch.mode)
+                    )
+                }
                 change => format!("{change:?}"),
             };
             format!("edit {} {change}{}{}", edit.key, operation_id(request), options(edit.options))
@@ -309,6 +319,7 @@ fn mode(mode: &WriteMode) -> &'static str {
         WriteMode::Absent => " if absent",
         WriteMode::Revision(_) => " if revision",
         WriteMode::WaitUntilAbsent => " when absent",
+        WriteMode::Present => " if present",
     }
 }
 

@@ -53,7 +53,7 @@ impl SavedValue {
         let fields = values.iter().filter(|saved| saved.field.is_some()).count();
         let siblings = values.len() - fields;
         if key.is_linearizable() && (fields > 0 || siblings > 1) {
-            return Err("a linearizable key has only one value, and no fields".to_owned());
+            return Err("a linearizable key has only one value, which includes its fields".to_owned());
         }
         let bytes = values.iter().map(|saved| saved.bytes() + SavedValue::OVERHEAD_BYTES).sum();
         for (count, max, unit) in [

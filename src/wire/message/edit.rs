@@ -1,6 +1,7 @@
 //! Edits: writes whose result depends on the current value of a linearizable key.
 
-use super::{Program, QuorumReport, RequestOptions, WriteMode, write_digest};
+use super::{HashPatch, Program, QuorumReport, RequestOptions, WriteMode, write_digest};
+use crate::limits::{MAX_HASH_FIELDS, MAX_VALUE_BYTES};
 use crate::types::{Key, OperationId, Value, WallTime};
 
 /// Atomically change a linearizable key according to its current value.
@@ -33,6 +34,7 @@ impl Edit {
             Change::Set { value, condition, keeps_expiry } => (2 + u64::from(*keeps_expiry), *condition as u64, value),
             Change::Delete => (4, 0, &empty),
             Change::Program(program) => (5, seahash::hash(&program.code), &empty),
+            Change::Patch(patch) => (6, patch.digest(), &empty),
         };
         let parts = [kind, argument, write_digest(Some(value), &WriteMode::Blind, self.options.expiry)];
         seahash::hash(parts.map(u64::to_le_bytes).as_flattened())
@@ -63,6 +65,8 @@ pub enum Change {
     /// Run a program, whose output becomes [`EditResult::previous`]. Only nodes can send this.
     #[doc(hidden)]
     Program(Box<Program>),
+    /// Change some fields.
+    Patch(Box<HashPatch>),
 }
 
 /// When a [`Change::Touch`] applies. A value that never expires counts as expiring later than any other.
@@ -114,7 +118,7 @@ pub struct EditResult {
 }
 
 /// Why an [`Edit`] cannot be applied to the key's current value. Nothing was written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub enum EditError {
     /// [`parse_integer`] rejects the value.
@@ -123,6 +127,18 @@ pub enum EditError {
     /// The sum does not fit into an `i64`.
     #[error("the sum would overflow a signed 64-bit integer: add a smaller amount, or reset the key")]
     Overflow = 1,
+    /// A patch has found a value that is not a hash.
+    #[error("the key has a value that does not consist of fields: delete it, or patch another key")]
+    NotAHash = 2,
+    /// [`parse_integer`] rejects a field that a patch adds to.
+    #[error("the patch adds to a field that is not a decimal 64-bit integer: set or remove that field first")]
+    FieldNotAnInteger = 3,
+    /// A patch would leave more than [`MAX_HASH_FIELDS`] fields.
+    #[error("the key would have more than {MAX_HASH_FIELDS} fields: remove some, or use more keys")]
+    TooManyFields = 4,
+    /// A patch would leave a value of more than [`MAX_VALUE_BYTES`].
+    #[error("the fields would take more than {MAX_VALUE_BYTES} bytes: put large values under keys of their own")]
+    TooLarge = 5,
 }
 
 /// Parses an integer in its canonical decimal form: no `+`, no spaces, no leading zeros, and no `-0`.

@@ -240,6 +240,7 @@ fn too_old_message(forgotten: u64, is_retry: bool) -> String {
 fn precondition_message(precondition: Precondition) -> String {
     let (reason, advice) = match precondition {
         Precondition::Absent => ("the key has a value", ""),
+        Precondition::Present => ("the key has no value", ""),
         Precondition::Unchanged => ("the key has changed since it was read", ": read it again before you retry"),
     };
     format!("nothing was written, because {reason}{advice}")
@@ -313,4 +314,6 @@ pub enum Precondition {
     Absent,
     /// The key has not been written since the client read it (compare-and-set).
     Unchanged,
+    /// The key has a value that has not expired.
+    Present,
 }

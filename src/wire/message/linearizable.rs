@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 
-use super::{ContextError, Delete, Put, ReadResult, Request, ServerError, WriteMode, WriteResult, malformed};
+use super::{Change, ContextError, Edit, ReadResult, Request, ServerError, WriteMode, WriteResult, malformed};
 use crate::types::{Key, OperationId};
 
 const CONTEXT_FORMAT: u8 = b'=';
@@ -66,13 +66,13 @@ impl ServerError {
 
 impl WriteMode {
     /// Returns the revision that the linearizable `key` must have for the write to apply (0 means no value), or `None`
-    /// if the write is unconditional.
+    /// if the write needs no particular one.
     ///
     /// # Errors
     /// [`ContextError`] if the mode has a context that is not one of `key`.
     pub fn expected_revision(&self, key: &Key) -> Result<Option<u64>, ContextError> {
         match self {
-            WriteMode::Blind | WriteMode::Sibling | WriteMode::RestoredSibling => Ok(None),
+            WriteMode::Blind | WriteMode::Sibling | WriteMode::RestoredSibling | WriteMode::Present => Ok(None),
             WriteMode::Absent | WriteMode::WaitUntilAbsent => Ok(Some(0)),
             WriteMode::Revision(revision) => Ok(Some(*revision)),
             WriteMode::Context(context) | WriteMode::Unchanged(context) => match context_revision(context) {
@@ -171,7 +171,7 @@ impl fmt::Display for OperationNumber {
 /// satisfies, like a strict quorum, are accepted.
 pub(super) fn validate(request: &Request, key: &Key) -> Result<(), ServerError> {
     if matches!(request, Request::Patch(_)) {
-        return Err(wrong_key_kind("a linearizable key has no fields: patch a key that does not start with \"=\""));
+        return Err(wrong_key_kind("the patch of a linearizable key must be sent as an edit: upgrade the client"));
     }
     let options = request.options();
     if options.quorum != 0 {
@@ -180,7 +180,13 @@ pub(super) fn validate(request: &Request, key: &Key) -> Result<(), ServerError> 
     if options.max_staleness_ms.is_some() {
         return Err(wrong_key_kind("a read of a linearizable key is never stale: omit the staleness bound"));
     }
-    if let Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. }) = request {
+    if let Request::Edit(Edit { change: Change::Patch(patch), returns_previous, .. }) = request {
+        if *returns_previous {
+            return Err(malformed("a patch cannot return the previous value"));
+        }
+        patch.validate(options.expiry)?;
+    }
+    if let Some(mode) = request.mode() {
         if matches!(mode, WriteMode::Sibling | WriteMode::RestoredSibling) {
             return Err(wrong_key_kind("a linearizable key has no siblings: replace its value instead"));
         }
@@ -206,7 +212,7 @@ fn wrong_key_kind(reason: &str) -> ServerError {
 mod tests {
     use super::*;
     use crate::error::error_code;
-    use crate::message::{Change, Edit, Get, RequestOptions, SetCondition, TouchCondition, validate_batch};
+    use crate::message::{Delete, Get, Put, RequestOptions, SetCondition, TouchCondition, validate_batch};
     use crate::types::{Value, WallTime};
 
     fn key(name: &str) -> Key {
@@ -233,7 +239,8 @@ mod tests {
     #[test]
     fn edits_and_conditional_writes_need_a_linearizable_key() {
         let requests = |name| {
-            let conditions = [WriteMode::Unchanged(revision_context(&key(name), 1)), WriteMode::Revision(1)];
+            let conditions =
+                [WriteMode::Unchanged(revision_context(&key(name), 1)), WriteMode::Revision(1), WriteMode::Present];
             let puts = conditions.clone().into_iter().chain([WriteMode::Absent, WriteMode::WaitUntilAbsent]);
             let mut requests: Vec<Request> = puts.map(|mode| Request::Put(put(name, mode))).collect();
             for mode in conditions {

@@ -5,6 +5,8 @@ mod copy;
 mod edit;
 mod error;
 mod group;
+pub mod hash;
+mod hash_patch;
 mod linearizable;
 mod patch;
 mod program;
@@ -20,6 +22,7 @@ pub use copy::{KeyCopy, SavedValue};
 pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition, parse_integer};
 pub use error::{ContextError, Precondition, ServerError, VersionLimit, describe_failed_write};
 pub use group::{Group, Watch};
+pub use hash_patch::HashPatch;
 pub use linearizable::{OperationNumber, context_revision, revision_context};
 pub use patch::{Field, FieldChange, Patch, PatchTtl};
 pub use program::{ApplyRequest, Interpreter, Program, ProgramEffect};
@@ -265,6 +268,8 @@ pub enum WriteMode {
     /// Like [`WriteMode::Sibling`], but for restoring a key that concurrent writes had pushed over the limits on
     /// siblings or bytes. It needs the `admin` permission.
     RestoredSibling,
+    /// The write is rejected unless the key has a value. It needs cluster version 5.
+    Present,
 }
 
 impl WriteMode {
@@ -360,7 +365,7 @@ pub enum Reply {
     Read(ReadResult),
     /// The result of a PUT, DELETE or patch.
     Write(WriteResult),
-    /// The result of an edit, even if it has changed nothing.
+    /// The result of an edit other than a patch, even if it has changed nothing.
     Edit(EditResult),
     /// The outcomes of the requests of a [`Group`], in order and without quorum reports.
     Group(Vec<Outcome>),
@@ -838,6 +843,7 @@ impl Request {
     pub fn value_bytes(&self) -> usize {
         match self {
             Request::Patch(patch) => patch.bytes(),
+            Request::Edit(Edit { change: Change::Patch(patch), .. }) => patch.bytes(),
             Request::Group(group) => group.value_bytes(),
             _ => self.program().map_or_else(|| self.value().map_or(0, Value::len), |program| program.code.len()),
         }
@@ -886,14 +892,29 @@ impl Request {
     }
 
     /// Whether the request may delete or shrink its key's value, so that a node admits it even if its disk is full.
-    /// The proposer of a program or a group finds out by running it.
+    /// The proposer of a program, a patch or a group finds out by running it.
     pub fn may_shrink(&self) -> bool {
         matches!(
             self,
             Request::Delete(_)
-                | Request::Edit(Edit { change: Change::Delete | Change::Program(_), .. })
+                | Request::Edit(Edit { change: Change::Delete | Change::Program(_) | Change::Patch(_), .. })
                 | Request::Group(_)
         )
+    }
+
+    /// Returns the mode of a put, a delete or the patch of a linearizable key.
+    #[inline]
+    pub fn mode(&self) -> Option<&WriteMode> {
+        match self {
+            Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. }) => Some(mode),
+            _ => self.hash_patch().map(|patch| &patch.mode),
+        }
+    }
+
+    /// Whether the request or one of its parts patches a linearizable key or has the mode [`WriteMode::Present`], which
+    /// sloop 0.4 cannot decode.
+    pub fn needs_hashes(&self) -> bool {
+        self.parts().iter().any(|part| part.hash_patch().is_some() || part.mode() == Some(&WriteMode::Present))
     }
 
     /// Whether the request is a conditional write or an edit, which both depend on the key's current value.
@@ -955,6 +976,7 @@ pub fn write_digest(value: Option<&Value>, mode: &WriteMode, expiry: Option<Expi
         WriteMode::Absent => (4, &[]),
         WriteMode::Revision(revision) => (5, &revision.to_le_bytes()),
         WriteMode::WaitUntilAbsent => (6, &[]),
+        WriteMode::Present => (8, &[]),
     };
     let (expiry_tag, time) = match (value, expiry) {
         (Some(_), Some(Expiry::After(ms))) => (1, ms),

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{KeyCopy, RequestOptions, SavedValue, ServerError, VersionLimit, WriteMode, malformed, write_digest};
+use super::{
+    Expiry, KeyCopy, RequestOptions, SavedValue, ServerError, VersionLimit, WriteMode, malformed, write_digest,
+};
 use crate::limits::{MAX_FIELD_NAME_BYTES, MAX_FIELDS, MAX_FIELDS_BYTES};
 use crate::types::{Key, OperationId, Value};
 
@@ -44,7 +46,7 @@ pub enum PatchTtl {
 /// Change some fields of a key atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Patch {
-    /// An ordinary key.
+    /// An ordinary key, unless the patch is for [`Patch::into_request`].
     pub key: Key,
     /// Up to [`MAX_FIELDS`] changes in any order, each with a different name. A patch that changes the key's time to
     /// live needs none.
@@ -122,18 +124,11 @@ impl Patch {
         if let Some(copy) = &self.copy {
             return copy.digest();
         }
-        let digests = self.changes.iter().map(|(name, change)| {
-            let (tag, argument) = match change {
-                FieldChange::Set(value) => (0, write_digest(Some(value), &WriteMode::Blind, self.options.expiry)),
-                FieldChange::Remove => (1, 0),
-                FieldChange::Add(amount) => (2, amount.cast_unsigned()),
-                FieldChange::SetCount(count) => (3, count.cast_unsigned()),
-            };
-            seahash::hash([seahash::hash(name.as_bytes()), tag, argument].map(u64::to_le_bytes).as_flattened())
-        });
+        let changes =
+            digest_changes(self.changes.iter().map(|(name, change)| (name.as_bytes(), change)), self.options.expiry);
         // The digest of a set already covers the expiry.
         let ttl = || write_digest(Some(&Value::default()), &WriteMode::Blind, self.options.expiry);
-        digests.fold(if self.needs_key_ttl() { ttl() } else { 0 }, u64::wrapping_add)
+        changes.wrapping_add(if self.needs_key_ttl() { ttl() } else { 0 })
     }
 
     pub(super) fn validate(&self) -> Result<(), ServerError> {
@@ -143,37 +138,63 @@ impl Patch {
         match (&self.copy, self.changes.is_empty() && !self.needs_key_ttl()) {
             (Some(copy), true) => return SavedValue::validate_all(&self.key, &copy.values).map_err(malformed),
             (Some(_), false) => return Err(malformed("a patch with a copy cannot change fields or the TTL as well")),
-            (None, true) => {
-                return Err(malformed(
-                    "the patch is empty: set, remove or add to at least one field, or change the TTL",
-                ));
-            }
-            (None, false) => {}
+            (None, _) => check_ttl_change(!self.changes.is_empty(), self.ttl == PatchTtl::Clear, self.options.expiry)?,
         }
         if self.changes.len() > MAX_FIELDS {
             return Err(VersionLimit::Fields { fields: self.changes.len(), max: MAX_FIELDS }.into());
         }
-        let mut names = Vec::from_iter(self.changes.iter().map(|(name, _)| &**name));
-        if let Some(name) = names.iter().find(|name| !(1..=MAX_FIELD_NAME_BYTES).contains(&name.len())) {
-            let bytes = name.len();
+        let names = self.changes.iter().map(|(name, _)| name.as_bytes());
+        if let Some(bytes) = names.clone().map(<[u8]>::len).find(|bytes| !(1..=MAX_FIELD_NAME_BYTES).contains(bytes)) {
             return Err(malformed(format!("a field name must have 1 to {MAX_FIELD_NAME_BYTES} bytes, not {bytes}")));
         }
-        names.sort_unstable();
-        if let Some([name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(malformed(format!("the patch names the field {name:?} twice: change each field only once")));
-        }
+        check_distinct(names)?;
         if self.bytes() > MAX_FIELDS_BYTES {
             return Err(VersionLimit::FieldBytes { bytes: self.bytes(), max: MAX_FIELDS_BYTES }.into());
         }
         let sets_count = |(_, change): &(_, FieldChange)| matches!(change, FieldChange::SetCount(_));
         match self.ttl {
-            PatchTtl::Clear if self.options.expiry.is_some() => {
-                Err(malformed("the patch both sets and clears the TTL: do only one"))
-            }
             PatchTtl::PerField if self.needs_key_ttl() && !self.changes.iter().any(sets_count) => {
                 Err(malformed("the patch has an expiry for the fields that it sets, but sets none: omit the expiry"))
             }
             _ => Ok(()),
         }
+    }
+}
+
+/// Hashes changes in any order. `expiry` is that of the values that they set.
+pub(super) fn digest_changes<'a>(
+    changes: impl Iterator<Item = (&'a [u8], &'a FieldChange)>,
+    expiry: Option<Expiry>,
+) -> u64 {
+    let digests = changes.map(|(name, change)| {
+        let (tag, argument) = match change {
+            FieldChange::Set(value) => (0, write_digest(Some(value), &WriteMode::Blind, expiry)),
+            FieldChange::Remove => (1, 0),
+            FieldChange::Add(amount) => (2, amount.cast_unsigned()),
+            FieldChange::SetCount(count) => (3, count.cast_unsigned()),
+        };
+        seahash::hash([seahash::hash(name), tag, argument].map(u64::to_le_bytes).as_flattened())
+    });
+    digests.fold(0, u64::wrapping_add)
+}
+
+pub(super) fn check_distinct<'a>(names: impl Iterator<Item = &'a [u8]>) -> Result<(), ServerError> {
+    let mut names = Vec::from_iter(names);
+    names.sort_unstable();
+    if let Some([name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) {
+        let name = String::from_utf8_lossy(&name[..name.len().min(MAX_FIELD_NAME_BYTES)]);
+        return Err(malformed(format!("the patch names the field {name:?} twice: change each field only once")));
+    }
+    Ok(())
+}
+
+/// Checks that a patch does at most one thing to the TTL, and one if it changes no field.
+pub(super) fn check_ttl_change(has_changes: bool, clears_ttl: bool, expiry: Option<Expiry>) -> Result<(), ServerError> {
+    match (clears_ttl, expiry) {
+        (true, Some(_)) => Err(malformed("the patch both sets and clears the TTL: do only one")),
+        (false, None) if !has_changes => {
+            Err(malformed("the patch is empty: set, remove or add to at least one field, or change the TTL"))
+        }
+        _ => Ok(()),
     }
 }

@@ -50,7 +50,6 @@ fn unsupported_precondition_is_rejected() {
     node.put("k", "kept");
     let conditions = [
         ("If-None-Match", "\"another\""),
-        ("If-Match", "*"),
         ("If-Match", "\"one\", \"two\""),
         ("If-Unmodified-Since", "Sat, 29 Oct 1994 19:43:31 GMT"),
     ];
@@ -61,6 +60,7 @@ fn unsupported_precondition_is_rejected() {
             assert_error(&rejected, 400, &condition.0.to_lowercase());
         }
     }
+    assert_error(&node.request("PUT", "/kv/k", &[RAW, ("If-Match", "*")], b"new"), 400, "needs a linearizable key");
     assert_eq!(value(&node), b"kept");
 }
 

@@ -7,7 +7,7 @@ import { fromText, toText } from '../values.js'
 /** @typedef {import('./key.js').Contents} Contents */
 
 /** Larger values make a text area unresponsive. */
-const MAX_BYTES = 1 << 20
+export const MAX_BYTES = 1 << 20
 
 /**
  * The unsaved edits by key, which outlast failed writes and visits to other views. `base` is the `versionOf` the

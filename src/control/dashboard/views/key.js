@@ -6,7 +6,8 @@ import { h, icon, problem, table } from '../dom.js'
 import { clock, describeError, escapeKey, names, percentEncode, plural, toHex } from '../format.js'
 import { timesCell, valueBox } from '../values.js'
 import { copies } from './copies.js'
-import { editor } from './editor.js'
+import { editor, MAX_BYTES } from './editor.js'
+import { hashEditor } from './hash_editor.js'
 
 /** @typedef {{dot: string, valueBase64: string, lwwMillis: number, expiresAtMillis: number | null}} Value */
 /** @typedef {{nameBase64: string, isCounter: boolean, values: Value[]}} Field */
@@ -29,6 +30,7 @@ function title({ values, fields, revision }) {
  */
 function notes(key, { values, fields, revision, redisType, readOnly }) {
   const isAbsent = !values.length && !fields.length
+  const isReadOnly = readOnly && redisType !== 'hash'
   const redisKey = `=db0/${key}`
   const redisLink = h('a', { href: `#keys/${percentEncode(redisKey)}` }, escapeKey(redisKey))
   return [
@@ -37,17 +39,21 @@ function notes(key, { values, fields, revision, redisType, readOnly }) {
     values.length > 1 && 'The siblings were written concurrently. A get returns the first as the latest.',
     fields.some(field => field.values.length > 1) && 'Of concurrent values of a field, a get returns the first.',
     redisType && `This is a Redis ${redisType}.`,
-    readOnly && (revision || values.length > 1) && describeError(`Read-only here, because ${readOnly}`),
+    isReadOnly && (revision || values.length > 1) && describeError(`Read-only here, because ${readOnly}`),
   ].filter(Boolean)
 }
 
-/** @param {Contents} contents */
-function fieldTable({ fields, redisType }) {
+/**
+ * @param {Contents} contents
+ * @param {(name: string, value: string) => HTMLElement} editButton
+ */
+function fieldTable({ fields, redisType }, editButton) {
   const rows = fields.flatMap(({ nameBase64, isCounter, values }) =>
     values.map((value, i) => {
       const kind = isCounter ? 'counter' : values.length > 1 ? `sibling ${i + 1} of ${values.length}` : ''
       const text = atob(value.valueBase64)
       const name = h('td', {}, h('pre', {}, escapeKey(atob(nameBase64))), h('small', {}, kind))
+      if (redisType === 'hash' && text.length <= MAX_BYTES) name.append(editButton(atob(nameBase64), text))
       const isNumber = isCounter || redisType === 'sorted set'
       return h('tr', {}, name, h('td', {}, isNumber ? h('pre', {}, text) : valueBox(text)), timesCell(value))
     }),
@@ -82,11 +88,14 @@ export function keyPanel(request, key) {
   const outcome = h('div', { className: 'outcome', role: 'status' })
   const stored = h('section', { className: 'copies' })
   const form = editor(key, save)
+  let context = ''
+  const hash = hashEditor(changes => send('PATCH', { context, namesInBase64: true, ...changes }))
   const root = h('fieldset', {}, result, outcome, form.elements, stored)
 
   /** @param {Contents} contents */
   function showContents(contents) {
     const { values, fields, readOnly } = contents
+    context = contents.context
     const hasChoice = values.length > 1 && !readOnly
     const rows = values.map(value => {
       const keep = h('button', { type: 'button', onclick: () => write(contents, [value]) }, 'Keep this')
@@ -99,7 +108,8 @@ export function keyPanel(request, key) {
     result.replaceChildren(
       answer(hasSiblings ? 'warn' : 'ok', title(contents), [source, ...notes(key, contents)]),
       rows.length ? table('versions values', ['Value', 'Written', ...(hasChoice ? [h('td')] : [])], rows) : '',
-      fieldTable(contents),
+      fieldTable(contents, hash.editButton),
+      contents.redisType === 'hash' ? hash.root : '',
     )
   }
 
@@ -132,12 +142,19 @@ export function keyPanel(request, key) {
    * @param {Value[]} from
    * @param {string} [valueBase64]
    */
-  async function write({ context }, from, valueBase64) {
-    const body = JSON.stringify({ context, from: from.map(value => value.dot), valueBase64 })
+  function write({ context }, from, valueBase64) {
+    send('PUT', { context, from: from.map(value => value.dot), valueBase64 })
+  }
+
+  /**
+   * @param {string} method
+   * @param {object} body
+   */
+  async function send(method, body) {
     root.disabled = true
     outcome.replaceChildren('Writing …')
     try {
-      await request(`/admin/contents${query}`, { method: 'PUT', body })
+      await request(`/admin/contents${query}`, { method, body: JSON.stringify(body) })
       form.onSaved()
       outcome.replaceChildren(`Saved at ${clock(Date.now())}.`)
     } catch (error) {

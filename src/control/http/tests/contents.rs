@@ -71,11 +71,24 @@ async fn fields_and_hashes_are_shown_but_not_overwritten() {
 #[tokio::test]
 async fn edited_string_does_not_become_a_hash() {
     let server = TestServer::start(None).await;
-    for (key, stored) in [("=db0/s", [b"\xffsloop", HASH].concat()), ("=s", HASH.to_vec())] {
+    for key in ["=db0/s", "=db15/s"] {
+        let stored = [b"\xffsloop", HASH].concat();
         store(&server, key, b"text", &[]).await;
         let request = replacement(&server.get(&path(key)).await.json(), HASH);
         assert_eq!(server.put(&path(key), &request).await.status, StatusCode::OK);
         assert_eq!(server.get(&path(key)).await.json()["values"][0]["valueBase64"], BASE64.encode(HASH));
         assert_eq!(server.get(&format!("/kv/{key}")).await.json()["valueBase64"], BASE64.encode(stored));
     }
+}
+
+#[tokio::test]
+async fn hash_is_patched_only_as_it_was_shown() {
+    let server = TestServer::start(None).await;
+    store(&server, "=h", HASH, &[]).await;
+    let shown = server.get(&path("=h")).await.json();
+    let patch = json!({"context": shown["context"], "setBase64": {"Zg==": "dw=="}, "namesInBase64": true});
+    for status in [StatusCode::OK, StatusCode::PRECONDITION_FAILED] {
+        assert_eq!(server.send(Method::PATCH, &path("=h"), &[], patch.to_string()).await.status, status);
+    }
+    assert_eq!(server.get("/kv/=h").await.json()["fields"], json!({"f": "w"}));
 }

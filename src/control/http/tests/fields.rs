@@ -26,7 +26,9 @@ async fn bad_patch_writes_nothing() {
         ("/kv/k", r#"{"set": {"a": "1", "": "1"}}"#, "1 to 255 bytes"),
         ("/kv/k", r#"{"set": {"a": 1}}"#, "expected a string"),
         ("/kv/k", r#"{"add": {"a": 1.5}}"#, "expected i64"),
-        ("/kv/=k", r#"{"add": {"a": 1}}"#, "has no fields"),
+        ("/kv/k", r#"{"add": {"YQ==": 1}, "namesInBase64": true}"#, "omit namesInBase64"),
+        ("/kv/=k", "{}", "is empty"),
+        ("/kv/=k", r#"{"set": {"a": "1"}, "add": {"a": 1}}"#, "twice"),
     ] {
         server.send(Method::PATCH, path, &[], body).await.assert_error(StatusCode::BAD_REQUEST, message);
         let absent = server.get(path).await;

@@ -12,6 +12,7 @@ from typing import Any, Literal, TypeAlias, TypeVar, get_args
 
 from . import _protocol as wire
 from ._arguments import to_bytes, to_int, to_key, to_seconds, to_timeout, wrong_type
+from ._hash import MAX_HASH_FIELDS
 from ._protocol import ChangedKeys, Page, Request, bytes16, bytes32
 from ._types import Data, Duration, EditResult, Entry, NodeInfo, Ring, VersionList, WriteMode, WriteResult
 from .errors import ArgumentError, ArgumentTypeError, PreconditionFailed
@@ -71,6 +72,7 @@ def put(
     expires_at: float | datetime | None = None,
     context: Context | WriteMode = WriteMode.BLIND,
     if_absent: bool = False,
+    if_present: bool = False,
     if_unchanged: Context | None = None,
     if_revision: int | None = None,
     wait: bool = False,
@@ -90,6 +92,7 @@ def put(
         context: An earlier result for this key, to replace only the values that it has seen, or `WriteMode.SIBLING`
             to replace nothing. On a linearizable key, a context is a precondition.
         if_absent: Writes only if a linearizable key has no value.
+        if_present: Writes only if a linearizable key has a value.
         if_unchanged: Writes only if a linearizable key has not changed since this result.
         if_revision: Writes only if a linearizable key has this revision. 0 means that it has no value.
         wait: With `if_absent`, queues until a linearizable key has no value, for most of the timeout (up to 60 s).
@@ -106,7 +109,7 @@ def put(
     """
     request: Request[WriteResult] = _for_write(wire.PUT, key, quorum, strict, operation, retry, timeout)
     request.tail = bytes32(to_bytes("value", value, MAX_VALUE_BYTES))
-    request.mode = _write_mode(context, if_absent, if_unchanged, if_revision)
+    request.mode = _write_mode(context, if_absent, if_present, if_unchanged, if_revision)
     if wait:
         if not if_absent:
             raise ArgumentError("wait=True needs if_absent=True")
@@ -123,16 +126,21 @@ def patch(
     add: ByName[int] | None = None,
     ttl: Duration | None = None,
     expires_at: float | datetime | None = None,
+    if_absent: bool = False,
+    if_present: bool = False,
+    if_unchanged: Context | None = None,
+    if_revision: int | None = None,
     quorum: Quorum | None = None,
     strict: bool = False,
     operation: Data | None = None,
     retry: bool = False,
     timeout: Duration | None = None,
 ) -> Request[WriteResult]:
-    """Changes some fields of an ordinary key atomically, and leaves the others alone. `get` returns them all.
+    """Changes some fields of a key atomically, and leaves the others alone. `get` returns them all.
 
-    A name has 1 to 255 bytes of UTF-8, and may occur only once. A key holds up to 1,000 fields and 1 MiB. The other
-    arguments are those of `put`.
+    A name may occur only once. An ordinary key holds up to 1,000 fields and 1 MiB, and their names have 1 to 255 bytes
+    of UTF-8. The fields of a linearizable key are a Redis hash of up to 1,024 fields and 10 MiB, in which `add` changes
+    a field that holds a decimal number. The other arguments and the errors are those of `put`.
 
     Args:
         set: The new values of fields.
@@ -147,24 +155,33 @@ def patch(
             raise wrong_type(name, "a dict", argument)
     if remove is not None and (isinstance(remove, (str, bytes)) or not isinstance(remove, Iterable)):
         raise wrong_type("remove", "a list of names", remove)
-    changes = [(_field_name(field), wire.REMOVE_FIELD) for field in remove or ()]
+    request: Request[WriteResult] = _for_write(wire.PATCH, key, quorum, strict, operation, retry, timeout)
+    is_hash = request.is_linearizable
+    max_fields, max_bytes = (MAX_HASH_FIELDS, MAX_VALUE_BYTES) if is_hash else (MAX_FIELDS, MAX_FIELDS_BYTES)
+    mode = _write_mode(WriteMode.BLIND, if_absent, if_present, if_unchanged, if_revision)
+    if mode != wire.BLIND and not is_hash:
+        raise ArgumentError('a patch with a condition needs a linearizable key, which starts with "="')
+    changes = [(_field_name(field, is_hash), wire.REMOVE_FIELD) for field in remove or ()]
     size = 0
     for field, value in set.items() if set else ():
-        data = to_bytes(f"the value of {field!r}", value, MAX_FIELDS_BYTES)
+        data = to_bytes(f"the value of {field!r}", value, max_bytes)
         size += len(data)
-        changes.append((_field_name(field), wire.SET_FIELD + bytes32(data)))
+        changes.append((_field_name(field, is_hash), wire.SET_FIELD + bytes32(data)))
     for field, amount in add.items() if add else ():
         data = struct.pack("<q", to_int(f"the amount for {field!r}", amount, -(2**63), 2**63 - 1))
-        changes.append((_field_name(field), wire.ADD_TO_FIELD + data))
+        changes.append((_field_name(field, is_hash), wire.ADD_TO_FIELD + data))
     if not changes and ttl is None and expires_at is None:
         raise ArgumentError("the patch is empty: pass set, remove, add or ttl")
-    if len(changes) > MAX_FIELDS:
-        raise ArgumentError(f"a patch can change at most {MAX_FIELDS:,} fields, not {len(changes):,}")
-    if size > MAX_FIELDS_BYTES:
-        raise ArgumentError(f"the fields have {size:,} bytes, but the limit is {MAX_FIELDS_BYTES:,}")
-    request: Request[WriteResult] = _for_write(wire.PATCH, key, quorum, strict, operation, retry, timeout)
-    request.mode = wire.CLEAR_TTL if ttl == math.inf else b"\0"
-    request.changes, request.tail = changes, wire.field_changes(changes)
+    if len(changes) > max_fields:
+        raise ArgumentError(f"a patch can change at most {max_fields:,} fields, not {len(changes):,}")
+    if size > max_bytes:
+        raise ArgumentError(f"the fields have {size:,} bytes, but the limit is {max_bytes:,}")
+    request.tail = wire.field_changes(changes)
+    if is_hash:
+        request.kind, request.mode = wire.EDIT, b"\0"
+        request.tail = wire.PATCH_HASH + mode + bytes([ttl == math.inf]) + request.tail
+    else:
+        request.changes, request.mode = changes, wire.CLEAR_TTL if ttl == math.inf else b"\0"
     _set_expiry(request, ttl, expires_at)
     return request
 
@@ -183,7 +200,7 @@ def delete(
 ) -> Request[WriteResult]:
     """Deletes a key, whether or not it has a value. The arguments and errors are those of `put`."""
     request: Request[WriteResult] = _for_write(wire.DELETE, key, quorum, strict, operation, retry, timeout)
-    request.mode = _write_mode(context, False, if_unchanged, if_revision)
+    request.mode = _write_mode(context, False, False, if_unchanged, if_revision)
     if request.mode == wire.SIBLING:
         raise ArgumentError("a delete with WriteMode.SIBLING would delete nothing")
     return request
@@ -316,7 +333,9 @@ def _for_write(
     return request
 
 
-def _field_name(name: object) -> bytes:
+def _field_name(name: object, is_hash: bool) -> bytes:
+    if is_hash:
+        return bytes32(to_bytes("a field name", name, MAX_VALUE_BYTES))
     return bytes16(to_bytes("a field name", name, MAX_FIELD_NAME_BYTES))
 
 
@@ -353,11 +372,14 @@ def _set_expiry(request: Request[Any], ttl: Duration | None, expires_at: object)
         request.bound = wire.U64.pack(round(1000 * expires_at))
 
 
-def _write_mode(context: object, if_absent: bool, if_unchanged: object, if_revision: object) -> bytes:
+def _write_mode(context: object, if_absent: bool, if_present: bool, if_unchanged: object, if_revision: object) -> bytes:
     if context is None:
         raise ArgumentTypeError("context must not be None: pass the result of a get, or omit it to replace all values")
-    if (context is not WriteMode.BLIND) + bool(if_absent) + (if_unchanged is not None) + (if_revision is not None) > 1:
-        raise ArgumentError("pass only one of context, if_absent, if_unchanged and if_revision")
+    conditions = bool(if_absent) + bool(if_present) + (if_unchanged is not None) + (if_revision is not None)
+    if (context is not WriteMode.BLIND) + conditions > 1:
+        raise ArgumentError("pass only one of context, if_absent, if_present, if_unchanged and if_revision")
+    if if_present:
+        return wire.IF_PRESENT
     if if_absent:
         return wire.IF_ABSENT
     if if_unchanged is not None:

@@ -175,6 +175,8 @@ def _missing_feature(request: Request[Any], features: int) -> str | None:
         return "look up a patch"
     if request.kind == wire.PIPELINE and not features & wire.LOOKUP:
         return "run a pipeline"
+    if not features & wire.HASHES and request.needs_hashes:
+        return "patch a linearizable key, or write on condition that it has a value"
     if request.kind == wire.CHANGES and not features & wire.CHANGE_FEED:
         return "serve the change feed"
     return None

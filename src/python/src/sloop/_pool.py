@@ -22,6 +22,7 @@ from ._protocol import (
     ANY_CORE,
     CHANGE_FEED,
     FIELDS,
+    HASHES,
     KEY_TTL,
     LOOKUP,
     PROGRESS_REPORTS,
@@ -497,7 +498,8 @@ class Pool:
         return connection
 
     async def _connect(self, endpoint: Endpoint, core: int, timeout: float) -> Connection:
-        hello = handshake(self._config.token, core, PROGRESS_REPORTS | FIELDS | KEY_TTL | CHANGE_FEED | LOOKUP)
+        features = PROGRESS_REPORTS | FIELDS | KEY_TTL | CHANGE_FEED | LOOKUP | HASHES
+        hello = handshake(self._config.token, core, features)
         try:
             connection = await self._backend.connect(endpoint, self._config.tls, hello, timeout)
         except ssl.SSLCertVerificationError as error:

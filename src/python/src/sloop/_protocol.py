@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from ._hash import HASH_PREFIX
 from ._types import (
     Dot,
     EditResult,
@@ -47,6 +48,8 @@ KEY_TTL = 8
 CHANGE_FEED = 16
 # The feature with which a node looks up a patch, says that a refused write has left nothing, and announces a shutdown.
 LOOKUP = 32
+# The feature with which a node patches linearizable keys, and knows IF_PRESENT.
+HASHES = 256
 
 # Kinds of requests.
 GET, PUT, DELETE, SIBLINGS, KEYS, PING, INFO, RING, EDIT = 0x01, 0x02, 0x03, 0x04, 0x05, 0x07, 0x08, 0x0A, 0x0B
@@ -69,7 +72,8 @@ MAX_DEADLINE = 60.0
 
 # The tags of write modes and of edits.
 BLIND, SIBLING, CONTEXT, IF_UNCHANGED, IF_ABSENT, IF_REVISION, WAIT_UNTIL_ABSENT = (bytes([tag]) for tag in range(7))
-TOUCH, ADD = b"\0", b"\1"
+IF_PRESENT = b"\x08"
+TOUCH, ADD, PATCH_HASH = b"\0", b"\1", b"\5"
 SET_FIELD, REMOVE_FIELD, ADD_TO_FIELD = b"\0", b"\1", b"\2"
 # The flag of a patch that clears the TTL.
 CLEAR_TTL = b"\2"
@@ -186,6 +190,11 @@ class Request(Generic[T]):
     @property
     def is_linearizable(self) -> bool:
         return self.key[:1] == b"="
+
+    @property
+    def needs_hashes(self) -> bool:
+        """Whether a node needs the feature HASHES to decode the request."""
+        return self.mode == IF_PRESENT or (self.kind == EDIT and self.tail.startswith(PATCH_HASH))
 
     def encode(self, request_id: int, deadline: float, now: float) -> bytes:
         """Returns the frame for one attempt, which the node must answer within `deadline` seconds."""
@@ -347,6 +356,8 @@ class Reader:
         siblings = self.named_siblings() if report[4] & _HAS_FIELDS else self.list_of(self.sibling)
         names = self.list_of(self.text16) if report[4] & _HAS_NAMES else []
         fields_expire_at = self.u64() / 1000 if report[4] & _HAS_KEY_TTL else None
+        if length == 13 and siblings and siblings[0].value.startswith(HASH_PREFIX):
+            fields_expire_at = siblings[0].expires_at
         return Entry(siblings, context, _quorum_report(report, False), names, fields_expire_at)
 
     def sibling(self) -> Sibling:

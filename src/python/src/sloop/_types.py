@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
+from ._hash import decode_hash
 from ._hashing import partition_of
 from .errors import ArgumentError
 
@@ -117,7 +118,7 @@ class Entry:
 
     @property
     def value(self) -> bytes | None:
-        """The most recently written value, or None if the key has none. Fields are left out."""
+        """The most recently written value, or None if the key has none. Fields of an ordinary key are left out."""
         for sibling in reversed(self._by_time()):
             if sibling.field is None:
                 return sibling.value
@@ -125,7 +126,12 @@ class Entry:
 
     @property
     def fields(self) -> dict[bytes, bytes]:
-        """The value of each field. After concurrent sets it is the latest, and `siblings` has them all."""
+        """The value of each field. After concurrent sets it is the latest, and `siblings` has them all.
+
+        A linearizable key has them in the order of their creation, including the numbers that patches add to.
+        """
+        if self.revision:
+            return decode_hash(self.siblings[0].value)
         latest = {each.field: each.value for each in self._by_time() if each.field and not each.is_counter}
         return dict(sorted(latest.items()))
 

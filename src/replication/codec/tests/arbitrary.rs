@@ -199,6 +199,7 @@ fn write_mode() -> BoxedStrategy<WriteMode> {
         any::<u64>().prop_map(WriteMode::Revision),
         Just(WriteMode::WaitUntilAbsent),
         Just(WriteMode::RestoredSibling),
+        Just(WriteMode::Present),
     ]
     .boxed()
 }
@@ -221,16 +222,20 @@ fn delete() -> BoxedStrategy<Request> {
         .boxed()
 }
 
-fn patch() -> BoxedStrategy<Request> {
-    let change = prop_oneof![
+fn field_change() -> BoxedStrategy<FieldChange> {
+    prop_oneof![
         value().prop_map(FieldChange::Set),
         Just(FieldChange::Remove),
         any::<i64>().prop_map(FieldChange::Add),
         any::<i64>().prop_map(FieldChange::SetCount),
-    ];
+    ]
+    .boxed()
+}
+
+fn patch() -> BoxedStrategy<Request> {
     (
         key(),
-        vec(("[a-zü]{1,9}".prop_map(Arc::from), change), 0..4),
+        vec(("[a-zü]{1,9}".prop_map(Arc::from), field_change()), 0..4),
         (proptest::sample::select(&[PatchTtl::Key, PatchTtl::Clear, PatchTtl::PerField]), any::<bool>()),
         option::of(operation_id()),
         write_options(),
@@ -285,6 +290,10 @@ fn edit() -> BoxedStrategy<Request> {
         (value(), proptest::sample::select(sets), any::<bool>())
             .prop_map(|(value, condition, keeps_expiry)| Change::Set { value, condition, keeps_expiry }),
         Just(Change::Delete),
+        (vec((vec(any::<u8>(), 0..4).prop_map(Arc::from), field_change()), 0..4), any::<bool>(), write_mode())
+            .prop_map(|(changes, clears_ttl, mode)| {
+                Change::Patch(Box::new(sloop_wire::message::HashPatch { changes, clears_ttl, mode }))
+            }),
     ];
     (key(), change, any::<bool>(), option::of(operation_id()), options())
         .prop_map(|(key, change, returns_previous, operation, options)| {

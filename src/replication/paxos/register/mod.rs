@@ -17,9 +17,9 @@ use sloop_wire::codec::Reader;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::limits::MAX_OPERATION_LEAD;
 use sloop_wire::message::{
-    Change, Delete, Edit, EditError, EditResult, Group, Interpreter, OperationNumber, Outcome, Precondition, Program,
-    Put, QuorumReport, ReadResult, Refusal, Reply, Request, RequestOptions, ServerError, SetCondition, Sibling, Watch,
-    WriteMode, WriteResult, revision_context, write_digest,
+    Change, ContextError, Delete, Edit, EditResult, Group, Interpreter, OperationNumber, Outcome, Precondition,
+    Program, Put, QuorumReport, ReadResult, Refusal, Reply, Request, RequestOptions, ServerError, SetCondition,
+    Sibling, Watch, WriteMode, WriteResult, revision_context, write_digest,
 };
 use sloop_wire::response::{get_outcome, outcome_bytes, put_outcome};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
@@ -200,10 +200,16 @@ impl<'a> Batch<'a> {
             Request::Group(group) if group.is_pipeline => return self.execute_pipeline(&group.requests, result),
             Request::Group(group) => return self.execute_group(&group.requests, result),
             Request::Put(Put { key, value, mode, options, .. }) => {
-                result.verdict = self.put(mode.expected_revision(key)?, Some(value), options);
+                result.verdict = self.put(key, mode, Some(value), options)?;
             }
             Request::Delete(Delete { key, mode, options, .. }) => {
-                result.verdict = self.put(mode.expected_revision(key)?, None, options);
+                result.verdict = self.put(key, mode, None, options)?;
+            }
+            Request::Edit(Edit { key, change: change @ Change::Patch(patch), options, .. }) => {
+                result.verdict = match self.check_write(key, &patch.mode, options)? {
+                    Some(requested) => self.change(change, requested).0,
+                    None => Verdict::Rejected,
+                };
             }
             Request::Edit(edit) => self.edit(edit, result),
             _ => return Err(not_a_numbered_write()),
@@ -310,15 +316,36 @@ impl<'a> Batch<'a> {
         if bytes < MAX_PINNED_BYTES { Ok(()) } else { Err(ServerError::overloaded(Refusal::OperationIds)) }
     }
 
-    /// Applies a put, or a delete if there is no `value`, unless the key's revision differs from `expected`.
-    fn put(&mut self, expected: Option<u64>, value: Option<&Value>, options: &RequestOptions) -> Verdict {
-        let Ok(expires_at) = self.resolve_lease(options, false, expected == Some(0)) else {
-            return Verdict::Rejected;
+    /// Applies a put, or a delete if there is no `value`, unless its condition does not hold.
+    fn put(
+        &mut self,
+        key: &Key,
+        mode: &WriteMode,
+        value: Option<&Value>,
+        options: &RequestOptions,
+    ) -> Result<Verdict, ContextError> {
+        Ok(match self.check_write(key, mode, options)? {
+            Some(expires_at) => self.write(value.cloned(), expires_at),
+            None => Verdict::Rejected,
+        })
+    }
+
+    /// Returns the expiry that a put, delete or patch asks for. Returns `None` if that is invalid, or if the condition
+    /// does not hold.
+    #[inline(always)]
+    fn check_write(
+        &mut self,
+        key: &Key,
+        mode: &WriteMode,
+        options: &RequestOptions,
+    ) -> Result<Option<Option<WallTime>>, ContextError> {
+        let expected = mode.expected_revision(key)?;
+        let Ok(expires_at) = self.resolve_lease(options, false, expected == Some(0)) else { return Ok(None) };
+        let holds = match expected {
+            Some(expected) => expected == self.visible_revision(),
+            None => self.value.is_some() || !matches!(mode, WriteMode::Present),
         };
-        if expected.is_some_and(|expected| expected != self.visible_revision()) {
-            return Verdict::Rejected;
-        }
-        self.write(value.cloned(), expires_at)
+        Ok(holds.then_some(expires_at))
     }
 
     /// Applies an edit. Unless it is a program, one that succeeds is a write even if it changes nothing.
@@ -329,19 +356,21 @@ impl<'a> Batch<'a> {
         if let Change::Program(program) = &edit.change {
             return self.run(program, result);
         }
+        let previous = if edit.returns_previous { self.value.clone() } else { None };
+        (result.verdict, result.sum) = self.change(&edit.change, requested);
+        if !matches!(result.verdict, Verdict::Failed(_)) {
+            result.previous = previous;
+        }
+    }
+
+    /// Applies a change other than a program. Returns the verdict, and the sum of an add.
+    #[inline(always)]
+    fn change(&mut self, change: &Change, requested: Option<WallTime>) -> (Verdict, i64) {
         let current = self.value.as_ref().map(|value| Stored { value, expires_at: self.expires_at });
-        match apply_edit(&edit.change, requested, current, self.now) {
-            Ok(edited) => {
-                if edit.returns_previous {
-                    result.previous.clone_from(&self.value);
-                }
-                if let Some(Edited { value, expires_at, sum }) = edited {
-                    result.sum = sum;
-                    result.verdict = self.write(value, expires_at);
-                }
-            }
-            Err(EditError::NotAnInteger) => result.verdict = Verdict::NotAnInteger,
-            Err(EditError::Overflow) => result.verdict = Verdict::Overflow,
+        match apply_edit(change, requested, current, self.now) {
+            Ok(Some(Edited { value, expires_at, sum })) => (self.write(value, expires_at), sum),
+            Ok(None) => (Verdict::Rejected, 0),
+            Err(error) => (Verdict::Failed(error), 0),
         }
     }
 
@@ -439,18 +468,17 @@ fn reply(request: &Request, result: &OperationResult, is_repeated: bool) -> Outc
     }
     let OperationResult { decided_at, verdict, revision, expires_at, sum, .. } = *result;
     let options = request.options();
-    let is_edit = matches!(request, Request::Edit(_));
-    resolve_expiry(&options, is_edit, decided_at)?;
+    let mode = request.mode();
+    resolve_expiry(&options, mode.is_none(), decided_at)?;
     let applied = match verdict {
         Verdict::Written | Verdict::Deleted => true,
         Verdict::Rejected => false,
-        Verdict::NotAnInteger => return Err(EditError::NotAnInteger.into()),
-        Verdict::Overflow => return Err(EditError::Overflow.into()),
+        Verdict::Failed(error) => return Err(error.into()),
         Verdict::Lost => return Err(ServerError::ResultLost),
     };
     let deduplicated = applied && is_repeated;
     let visible = if verdict == Verdict::Deleted { 0 } else { revision };
-    let (Request::Put(Put { key, mode, .. }) | Request::Delete(Delete { key, mode, .. })) = request else {
+    let (Some(key), Some(mode)) = (request.key(), mode) else {
         return Ok(Reply::Edit(EditResult {
             applied,
             previous: result.previous.clone(),
@@ -463,7 +491,11 @@ fn reply(request: &Request, result: &OperationResult, is_repeated: bool) -> Outc
     };
     let context = revision_context(key, visible);
     if !applied {
-        let precondition = if mode.is_blind() { Precondition::Absent } else { Precondition::Unchanged };
+        let precondition = match mode {
+            WriteMode::Present => Precondition::Present,
+            _ if mode.is_blind() => Precondition::Absent,
+            _ => Precondition::Unchanged,
+        };
         return Err(ServerError::PreconditionFailed { precondition, context });
     }
     let dot = dot_of(revision);

@@ -39,6 +39,8 @@ const APPLIED: u8 = 2;
 const NOT_APPLIED: u8 = 3;
 const GROUP: u8 = 4;
 const ERROR: u8 = 5;
+/// A patch that has left no field.
+const EMPTIED: u8 = 6;
 
 const SUM: u8 = 8;
 const VALUE: u8 = 16;
@@ -142,8 +144,9 @@ impl Codec {
                 }
                 None => (READ, self.state, 0, None),
             },
-            &Ok(Reply::Write(WriteResult { dot, written_at, expires_at, .. })) => {
-                (WRITE, State { revision: dot.counter, written_at, expires_at }, 0, None)
+            Ok(Reply::Write(written @ WriteResult { dot, written_at, expires_at, .. })) => {
+                let kind = if request.hash_patch().is_some() && written.revision() == 0 { EMPTIED } else { WRITE };
+                (kind, State { revision: dot.counter, written_at: *written_at, expires_at: *expires_at }, 0, None)
             }
             &Ok(Reply::Edit(EditResult { applied, ref previous, sum, expires_at, revision, .. })) => {
                 let kind = if applied { APPLIED } else { NOT_APPLIED };
@@ -220,8 +223,8 @@ impl Codec {
                 key,
                 value.map(|value| Sibling { dot, field: None, value, written_at, expires_at }),
             )),
-            WRITE => {
-                let context = revision_context(key, if request.is_delete() { 0 } else { revision });
+            kind @ (WRITE | EMPTIED) => {
+                let context = revision_context(key, if kind == EMPTIED || request.is_delete() { 0 } else { revision });
                 Reply::Write(WriteResult {
                     dot,
                     context,

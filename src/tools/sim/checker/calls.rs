@@ -3,10 +3,10 @@
 use std::iter::zip;
 
 use sloop_checker::linearizable::{self as spec, Condition};
-use sloop_wire::message::{Change, Expiry, Outcome, Reply, Request, ServerError, SetCondition, WriteMode};
+use sloop_wire::message::{Change, Expiry, FieldChange, Outcome, Reply, Request, ServerError, SetCondition, WriteMode};
 use sloop_wire::types::{Key, Value};
 
-use crate::programs;
+use crate::{hashes, programs};
 
 pub(super) fn ttl_ms(request: &Request) -> Option<u64> {
     match request.options().expiry? {
@@ -15,9 +15,9 @@ pub(super) fn ttl_ms(request: &Request) -> Option<u64> {
     }
 }
 
-/// Returns a value without its padding, or that of the only field of a hash.
+/// Returns a value without its padding, or that of the fields of a hash.
 pub(crate) fn text(value: &Value) -> String {
-    programs::last_line(&String::from_utf8_lossy(value.as_bytes())).trim_end_matches('.').to_owned()
+    String::from_utf8_lossy(hashes::register_value(value)).trim_end_matches('.').to_owned()
 }
 
 /// Returns the requests that count as operations: those of a pipeline, or else this one.
@@ -66,6 +66,19 @@ pub(super) fn request(request: &Request) -> spec::Request {
             Change::Touch(_) => spec::Request::Touch { ttl_ms },
             Change::Add(delta) => spec::Request::Add { delta: *delta, ttl_ms },
             Change::Program(program) => self::request(&programs::equivalent_request(&edit.key, program)),
+            Change::Patch(patch) => {
+                let condition = condition(&edit.key, &patch.mode);
+                match patch.changes.first().map(|(_, change)| change) {
+                    None => spec::Request::Touch { ttl_ms },
+                    Some(FieldChange::Set(value)) => {
+                        let keeps_ttl = ttl_ms.is_none() && !patch.clears_ttl;
+                        spec::Request::Put { value: text(value), condition, ttl_ms, keeps_ttl }
+                    }
+                    Some(FieldChange::Remove) => spec::Request::Delete { condition },
+                    Some(FieldChange::Add(delta)) => spec::Request::Add { delta: *delta, ttl_ms },
+                    Some(FieldChange::SetCount(_)) => unreachable!("clients restore no linearizable key"),
+                }
+            }
             Change::Delete => spec::Request::Delete { condition: Condition::Exists },
             Change::Set { value, condition, keeps_expiry } => {
                 let condition = match condition {
@@ -85,7 +98,8 @@ pub(super) fn request(request: &Request) -> spec::Request {
 
 fn condition(key: &Key, mode: &WriteMode) -> Condition {
     let expected = mode.expected_revision(key).expect("clients send a key its own contexts");
-    expected.map_or(Condition::Always, Condition::Revision)
+    expected
+        .map_or(if *mode == WriteMode::Present { Condition::Exists } else { Condition::Always }, Condition::Revision)
 }
 
 /// Returns the revision that a reply reports, unless the key has no value.

@@ -131,3 +131,25 @@ test('copies of a version that differ are shown on their own replicas', async co
   const rows = await page.tab.locator('.copies tbody tr').allTextContents()
   assert.match(rows.join('\n'), /^hello.*presentmissingpresent\nother.*missingpresentmissing$/)
 })
+
+test('the fields of a hash are patched with the context that was shown', async context => {
+  const { page } = await open(context, '=other', [])
+  const sent = []
+  const values = [{ dot: '0:7', valueBase64: btoa('a\r'), lwwMillis: 0, expiresAtMillis: null }]
+  const fields = [{ nameBase64: btoa('\xff'), isCounter: false, values }]
+  const hash = { at: 0, answeredBy: [], context: 'c', revision: '7', values: [], fields, redisType: 'hash' }
+  await page.tab.route(/admin\/contents/, route => {
+    if (route.request().method() === 'PATCH') sent.push(route.request().postDataJSON())
+    return route.fulfill({ json: { ...hash, readOnly: 'it is a hash' } })
+  })
+  await page.lookUp('=hash')
+  for (const name of ['Edit', 'Set field', 'Remove field']) {
+    await page.tab.getByRole('button', { name, exact: true }).click()
+  }
+  await page.until("$('.found fieldset:enabled .outcome')?.textContent.startsWith('Saved')")
+  const common = { context: 'c', namesInBase64: true }
+  assert.deepEqual(sent, [
+    { ...common, setBase64: { '/w==': btoa('a\r') } },
+    { ...common, remove: ['/w=='] },
+  ])
+})

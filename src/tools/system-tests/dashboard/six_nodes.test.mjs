@@ -121,7 +121,7 @@ test('a Redis name leads to its key, and no write is offered that would destroy 
   await page.lookUp('hash')
   await page.tab.getByRole('link', { name: '=db0/hash' }).click()
   await page.until("/Redis hash/.test($('.answer')?.innerText)")
-  for (const key of ['=db0/zset', '=db0/hash', 'mixed']) {
+  for (const key of ['=db0/zset', 'mixed']) {
     await page.lookUp(key)
     assert.match(await page.tab.innerText('.answer'), /Read-only here/)
     assert.equal(await page.tab.locator('.found :is(button, textarea):visible').count(), 0)

@@ -23,6 +23,7 @@ mod failure_detection;
 mod faults;
 mod fields;
 mod full_disks;
+mod hashes;
 mod health;
 mod hotspots;
 mod idle;

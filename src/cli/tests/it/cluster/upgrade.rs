@@ -123,6 +123,9 @@ fn upgrade_and_downgrade_fail_no_request() {
     std::fs::write(&dump, format!("{{\"sloop\":\"dump\",\"format\":1}}\n{line}\n{{\"keys\":1}}\n")).unwrap();
     loaded.cluster.sloop(0, &["load", "--file", dump.to_str().unwrap()]).ok();
     assert!(loaded.cluster.sloop(1, &["dump", "--prefix", "copy"]).ok().contains(line));
+    let patch = ["patch", "=db0/session", "--add", "visits=1"];
+    loaded.cluster.sloop(0, &patch).expect_error(5, "finalize-upgrade");
+    assert_eq!(loaded.cluster.sloop(0, &["get", "=db0/session"]).ok(), "user=ann\n");
     loaded.cluster.admin(0, &["finalize-upgrade", "--yes"]);
     eventually("all nodes use the new formats", || (0..3).all(|index| loaded.version(index) == ClusterVersion::LATEST));
     loaded.cluster.set_flags(&change_feed::FLAGS);
@@ -133,6 +136,8 @@ fn upgrade_and_downgrade_fail_no_request() {
     billing.verify(&loaded.cluster);
     assert!(change_feed::catch_up(&loaded.cluster, 0).contains("=db0/session"));
     loaded.grow();
+    loaded.cluster.sloop(3, &patch).ok();
+    assert_eq!(loaded.redis(0, "HGET session visits"), "1");
     assert_eq!(loaded.redis(3, "ZADD scores 2 ann 1 bob"), ":2");
     for index in 0..4 {
         assert_eq!(loaded.redis(index, "ZRANGE scores 0 -1"), "[bob ann]");

@@ -1,0 +1,26 @@
+"""Decodes the fields of a linearizable key, which are stored as one value (section 3 of the protocol reference)."""
+
+import re
+
+HASH_PREFIX = b"\xffsloop*"
+MAX_HASH_FIELDS = 1024
+
+_LENGTH = re.compile(rb"(0|[1-9][0-9]{0,7})\r\n")
+
+
+def decode_hash(value: bytes) -> dict[bytes, bytes]:
+    """Returns the fields in the order of their creation, or none unless the value is exactly one hash."""
+    header = _LENGTH.match(value, len(HASH_PREFIX)) if value.startswith(HASH_PREFIX) else None
+    if header is None or int(header[1]) % 2 or int(header[1]) > 2 * MAX_HASH_FIELDS:
+        return {}
+    offset, bulks = header.end(), []
+    for _ in range(int(header[1])):
+        length = _LENGTH.match(value, offset + 1) if value.startswith(b"$", offset) else None
+        if length is None:
+            return {}
+        end = length.end() + int(length[1])
+        if not value.startswith(b"\r\n", end):
+            return {}
+        bulks.append(value[length.end() : end])
+        offset = end + 2
+    return dict(zip(bulks[::2], bulks[1::2], strict=True)) if offset == len(value) else {}

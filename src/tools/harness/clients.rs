@@ -240,6 +240,7 @@ impl HistoryRecorder {
                 ClientWorkload::Expiring => Builtin::Expiring,
                 ClientWorkload::Fields(patches) => Builtin::Fields(patches.clone()),
                 ClientWorkload::Redis(keys) => Builtin::Redis(redis::Client::new(*keys)),
+                ClientWorkload::HttpPatches => Builtin::HttpPatches(Default::default()),
                 ClientWorkload::Ycsb(config) => Builtin::Ycsb(ycsb::Client::new(config)),
                 ClientWorkload::Carts(config) => Builtin::Carts(cart::Client::new(config)),
                 ClientWorkload::Script(script) => {

@@ -5,12 +5,10 @@ use std::collections::BTreeMap;
 
 use sloop_checker::linearizable::Reply;
 use sloop_client::{Key, Value};
+use sloop_wire::message::hash;
 
 /// The prefix of all keys in the default database.
 const PREFIX: &str = "=db0/";
-
-/// The start of a stored hash, which continues as a RESP array of fields and values.
-const HASH_MARKER: &[u8] = b"\xffsloop*";
 
 /// Returns the register of a string.
 pub(crate) fn string(name: &str) -> Key {
@@ -33,19 +31,10 @@ pub(crate) fn stored_key(register: &Key) -> Key {
 
 /// Returns the registers in a stored value: the fields of a hash, or else the key itself.
 pub(crate) fn registers(key: &Key, value: &Value) -> BTreeMap<Key, String> {
-    let Some(array) = value.as_bytes().strip_prefix(HASH_MARKER) else {
-        return BTreeMap::from([(key.clone(), String::from_utf8_lossy(value.as_bytes()).into_owned())]);
-    };
-    let array = String::from_utf8_lossy(array);
-    // No field or value has a line break, so every other line is a length.
-    let mut elements = array.split("\r\n").skip(2).step_by(2);
-    let mut fields = BTreeMap::new();
-    while let (Some(field), Some(value)) = (elements.next(), elements.next())
-        && let Ok(register) = Key::new([key.as_bytes(), b"#", field.as_bytes()].concat())
-    {
-        fields.insert(register, value.to_owned());
-    }
-    fields
+    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    let Ok(fields) = hash::decode(Some(value)) else { return BTreeMap::from([(key.clone(), text(value.as_bytes()))]) };
+    let register = |name| Key::new([key.as_bytes(), b"#", name].concat()).ok();
+    fields.into_iter().filter_map(|[name, value]| Some((register(name)?, text(value)))).collect()
 }
 
 /// Returns the reply to a get of any register, given the value and the revision of its [`stored_key`].

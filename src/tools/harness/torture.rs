@@ -190,6 +190,7 @@ async fn start_nodes_and_clients(run: &TestRun<'_>, config: &TortureConfig) -> R
         (ClientWorkload::Registers("="), REGISTER_CLIENTS),
         (ClientWorkload::Redis(RedisKeys::Strings), REGISTER_CLIENTS),
         (ClientWorkload::Redis(RedisKeys::Hashes), FEATURE_CLIENTS),
+        (ClientWorkload::HttpPatches, FEATURE_CLIENTS / 2),
         (ClientWorkload::Redis(RedisKeys::Leases), FEATURE_CLIENTS),
         (ClientWorkload::Expiring, FEATURE_CLIENTS),
         (ClientWorkload::Fields(Default::default()), FEATURE_CLIENTS),

@@ -43,6 +43,7 @@ func TestLastOperationIsTheViolation(t *testing.T) {
 		"refused SETNX":    {{setnx, written}, {setnx, found}, {del, written}, {setnx, found}},
 		"repeated DEL":     {{putA, written}, {del, written}, {del, refused}, {del, written}},
 		"backup lacks key": {{putA, written}, {`"get"`, `"reply":{"omitted":{}}`}},
+		"lost patch":       {{addOne, written}, read(`"1"`), {addOne, written}, read(`"1"`)},
 		"lost add":         {{`{"put":{"value":"5"}}`, written}, {addOne, `"reply":{"written":{"value":"5"}}`}},
 	} {
 		if err := checkSequence(t, operations[:len(operations)-1]...); err != nil {

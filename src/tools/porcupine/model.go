@@ -57,6 +57,7 @@ func step(state register, in input, out output) (bool, register) {
 			return out.unknown, state
 		}
 		sum := register{true, strconv.FormatInt(number+in.delta, 10)}
-		return out.unknown || out.result == sum, sum
+		// A patch does not report its sum.
+		return out.unknown || out.result == sum || !out.refused && !out.result.exists, sum
 	}
 }

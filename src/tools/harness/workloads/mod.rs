@@ -5,6 +5,7 @@ mod registers;
 mod expiring;
 mod fields;
 pub(crate) mod redis;
+pub(crate) mod http_patches;
 pub(crate) mod ycsb;
 pub(crate) mod script;
 pub(crate) mod cart;
@@ -48,6 +49,8 @@ pub enum ClientWorkload {
     Fields(Arc<AtomicU32>),
     /// Sends commands to the [Redis ports](crate::local::ClusterConfig::has_redis) of a local cluster.
     Redis(RedisKeys),
+    /// Reads and patches the keys of [`RedisKeys::Hashes`] over HTTP.
+    HttpPatches,
     /// Reads and writes in the proportions of a YCSB workload.
     Ycsb(Arc<Ycsb>),
     /// Runs a fixed list of operations.
@@ -65,6 +68,7 @@ pub(crate) enum Builtin {
     Expiring,
     Fields(Arc<AtomicU32>),
     Redis(redis::Client),
+    HttpPatches(http_patches::Client),
     Ycsb(ycsb::Client),
     Script(script::Client),
     Carts(cart::Client),
@@ -79,6 +83,7 @@ impl Workload for Builtin {
             Builtin::Expiring => expiring::step(worker).await,
             Builtin::Fields(patches) => fields::step(worker, patches).await,
             Builtin::Redis(client) => client.step(worker).await,
+            Builtin::HttpPatches(client) => client.step(worker).await,
             Builtin::Ycsb(client) => client.step(worker).await,
             Builtin::Carts(client) => client.step(worker).await,
             Builtin::Script(client) => return client.step(worker).await,

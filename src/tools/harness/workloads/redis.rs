@@ -28,13 +28,13 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 const PIPELINE_LENGTHS: [usize; 6] = [1, 1, 1, 1, 2, 3];
 
 /// The pause after a failure.
-const BACKOFF: Duration = Duration::from_millis(200);
+pub(super) const BACKOFF: Duration = Duration::from_millis(200);
 
 /// How the errors begin that guarantee that nothing was written. On a busy machine, any script can run out of time.
 const REJECTIONS: [&str; 2] = ["-TRYAGAIN ", "-UNSUPPORTED the script was stopped "];
 
 /// The fields of each hash. A write that loses a concurrent write to the other field breaks that field's register.
-const FIELDS: [&str; 2] = ["a", "b"];
+pub(super) const FIELDS: [&str; 2] = ["a", "b"];
 
 const IF_ABSENT: Condition = Condition::Revision(0);
 const DELETE: Request = Request::Delete { condition: Condition::Exists };
@@ -125,7 +125,7 @@ impl Client {
     fn choose_name(&self, worker: &mut Worker) -> (String, bool) {
         match self.keys {
             RedisKeys::Strings => (format!("key-{}", choose_key(worker)), true),
-            RedisKeys::Hashes => (format!("hash-{}", choose_key(worker)), true),
+            RedisKeys::Hashes => (hash_name(worker), true),
             RedisKeys::Leases => {
                 let (index, is_write) = expiring::choose_access(worker);
                 (format!("lease-{index}"), is_write)
@@ -161,6 +161,11 @@ impl Client {
             }
         }
     }
+}
+
+/// Returns the name of a random hash.
+pub(super) fn hash_name(worker: &mut Worker) -> String {
+    format!("hash-{}", choose_key(worker))
 }
 
 /// A command, and the request that stands for it in the history.

@@ -37,6 +37,7 @@ pub(super) fn parse<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> R
         ["__man", "sloop.toml.5"] => man::settings_page(),
         ["add", ..] => return T::from_args(&["sloop"], &escape_negative_number(words)),
         ["backup", ..] => return T::from_args(&["sloop"], &escape_dash(resolve_command::<T>(words)?)),
+        ["import", ..] => return T::from_args(&["sloop"], &words).map_err(|exit| hide_urls(exit, &words)),
         _ => return T::from_args(&["sloop"], &resolve_command::<T>(words)?),
     };
     Err(EarlyExit { output, status: Ok(()) })
@@ -137,6 +138,14 @@ fn escape_dash(mut words: Vec<&str>) -> Vec<&str> {
         words.extend(["--", "-"]);
     }
     words
+}
+
+/// Removes the words that may be URLs with a password from an error, in which argh repeats them.
+fn hide_urls(mut exit: EarlyExit, words: &[&str]) -> EarlyExit {
+    for word in words.iter().filter(|word| word.contains("://") || word.contains('@')) {
+        exit.output = exit.output.replace(word, "(a URL)");
+    }
+    exit
 }
 
 fn is_option(word: &str) -> bool {

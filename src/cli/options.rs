@@ -59,9 +59,11 @@ pub(super) struct WithGlobalArgs<O, C> {
     pub(super) command: C,
 }
 
-/// A group of options that several commands share. Each of them takes a value.
+/// A group of options that several commands share.
 pub(super) trait GlobalArgs: FromArgs {
+    /// The options that take a value.
     const NAMES: &[&str];
+    const SWITCHES: &[&str] = &[];
 }
 
 /// Options of commands that read and write keys.
@@ -111,6 +113,10 @@ impl<O: GlobalArgs, C: FromArgs> FromArgs for WithGlobalArgs<O, C> {
             if O::NAMES.contains(&word) {
                 shared.push(word);
                 shared.extend(words.next());
+                continue;
+            }
+            if O::SWITCHES.contains(&word) {
+                shared.push(word);
                 continue;
             }
             own.push(word);

@@ -3,8 +3,12 @@
 use sloop_wire::types::{Key, Value};
 
 use crate::database::Database;
+use crate::error::Error;
+use crate::float::parse_score;
 use crate::reply::format_float;
-use crate::value::{ValueType, decode_hash, decode_sorted_set, decode_string, encode_string};
+use crate::value::{
+    Entry, ValueType, decode_hash, decode_sorted_set, decode_string, encode_hash, encode_sorted_set, encode_string,
+};
 
 /// The decoded value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +40,26 @@ impl<'a> Contents<'a> {
             }),
         };
         decoded.unwrap_or(Contents::Unknown)
+    }
+
+    /// Returns the value that decodes to these contents in a Redis database. Fields and members must be distinct, and
+    /// there must be at least one.
+    ///
+    /// # Errors
+    /// If the contents exceed a limit, or a sorted set has an invalid score or is out of order.
+    pub fn encode(&self) -> Result<Value, Error> {
+        match self {
+            Contents::String(text) => encode_string(text),
+            Contents::Hash(hash) => encode_hash(hash),
+            Contents::SortedSet(members) => {
+                let mut set = Vec::with_capacity(members.len());
+                for (member, score) in members {
+                    set.push(Entry { score: parse_score(score.as_bytes())?, member });
+                }
+                if set.is_sorted_by(|a, b| a < b) { encode_sorted_set(&set) } else { Err(Error::WRONG_TYPE) }
+            }
+            Contents::Unknown => Err(Error::WRONG_TYPE),
+        }
     }
 
     /// Returns the value of `key` that decodes to the string `text`, or `None` if it would be too large.

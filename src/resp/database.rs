@@ -28,7 +28,8 @@ pub struct Database {
 }
 
 impl Database {
-    pub(crate) fn new(number: i64) -> Option<Database> {
+    /// Returns the database with this number, if there is one.
+    pub fn new(number: i64) -> Option<Database> {
         Database::all().nth(usize::try_from(number).ok()?)
     }
 
@@ -37,7 +38,7 @@ impl Database {
     }
 
     /// Returns the database that a sloop key belongs to, if any.
-    pub(crate) fn of(key: &Key) -> Option<Database> {
+    pub fn of(key: &Key) -> Option<Database> {
         Database::all().find(|db| key.as_bytes().starts_with(db.prefix()))
     }
 
@@ -52,13 +53,17 @@ impl Database {
             .ok_or(Error::new("ERR DB index is out of range"))
     }
 
-    fn prefix(self) -> &'static [u8] {
+    /// Returns the prefix of the database's sloop keys.
+    pub fn prefix(self) -> &'static [u8] {
         PREFIXES[self.index].as_bytes()
     }
 
     /// Returns the sloop key for a key of this database.
+    ///
+    /// # Errors
+    /// If the name is too long.
     #[inline]
-    pub(crate) fn key(self, name: &[u8]) -> Result<Key, Error> {
+    pub fn key(self, name: &[u8]) -> Result<Key, Error> {
         self.check_key(name)?;
         let prefix = self.prefix();
         let mut buffer = [0; MAX_STACK_KEY_BYTES];

@@ -95,7 +95,7 @@ impl Error {
     }
 
     /// Returns the reason of an `UNSUPPORTED` error, or `None` for any other error.
-    pub(crate) fn unsupported_reason(&self) -> Option<&str> {
+    pub fn unsupported_reason(&self) -> Option<&str> {
         Some(self.0.strip_prefix(UNSUPPORTED)?.trim_end_matches(SEE_MANUAL))
     }
 

@@ -81,7 +81,10 @@ impl ValueType {
     }
 
     /// Checks the number of elements in a hash or a sorted set, or in a command on one.
-    pub(crate) fn check_len(self, len: usize) -> Result<(), Error> {
+    ///
+    /// # Errors
+    /// If there are too many.
+    pub fn check_len(self, len: usize) -> Result<(), Error> {
         if len <= MAX_ELEMENTS {
             return Ok(());
         }

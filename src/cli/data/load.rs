@@ -20,20 +20,20 @@ use sloop_wire::ring::Ring;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::catch_up::pass_barrier;
 use super::cursor_file::CursorFile;
 use super::dump_format::{Line, SavedValue};
 use super::dump_reader::{BackgroundReader, DumpReader};
+use super::key_set::FullListing;
 use super::load_key::{Effect, have_versions, load_key};
 use super::manifest::Manifest;
 use super::mirror::check_target;
-use super::retry::{Retries, with_retries};
+use super::retry::with_retries;
 use super::run::{CommandResult, input, key_error, run, unmatched_prefix_note};
 use super::throttle::Throttle;
 use crate::command::{CliError, CommandOutput};
 use crate::files::decode;
 use crate::format::parse_prefix_option;
-use crate::options::ClientArgs;
+use crate::options::{ClientArgs, GlobalArgs, WithGlobalArgs};
 
 /// Limits on the number of concurrent writes and on the total size of their values.
 const MAX_IN_FLIGHT_KEYS: usize = 256;
@@ -45,14 +45,10 @@ const MAX_REPORTED_KEYS: usize = 20;
 /// Minimum time between two checkpoints, each of which waits for the writes in flight and then saves the cursor.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Import a dump. Each key in it is set to exactly the values listed there.
+/// Options of `sloop load` and `sloop backup restore`.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "load", help_triggers("-h", "--help"))]
-pub(crate) struct Load {
-    /// input file (default: standard input)
-    #[argh(option, from_str_fn(crate::options::parse_path))]
-    file: Option<PathBuf>,
-    /// load only keys with this prefix
+pub(crate) struct LoadArgs {
+    /// write only keys with this prefix
     #[argh(option)]
     prefix: Option<String>,
     /// interpret the prefix as hexadecimal
@@ -60,7 +56,29 @@ pub(crate) struct Load {
     hex: bool,
     /// skip keys that already have different values
     #[argh(switch)]
-    keep: bool,
+    pub(super) keep: bool,
+}
+
+impl GlobalArgs for LoadArgs {
+    const NAMES: &[&str] = &["--prefix"];
+    const SWITCHES: &[&str] = &["--hex", "--keep"];
+}
+
+impl LoadArgs {
+    pub(super) fn prefix(&self) -> Result<Vec<u8>, CliError> {
+        parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to write all keys")
+    }
+}
+
+pub(crate) type Load = WithGlobalArgs<LoadArgs, LoadCommand>;
+
+/// Load a dump. Each key in it is set to exactly the values listed there.
+#[derive(FromArgs, Debug)]
+#[argh(subcommand, name = "load", help_triggers("-h", "--help"))]
+pub(crate) struct LoadCommand {
+    /// input file (default: standard input)
+    #[argh(option, from_str_fn(crate::options::parse_path))]
+    file: Option<PathBuf>,
     /// save the cursors from `sloop changes` in this file, each after the keys before it have been written
     #[argh(option, from_str_fn(crate::options::parse_path))]
     save_cursor: Option<PathBuf>,
@@ -71,7 +89,7 @@ pub(crate) struct Load {
 
 impl Load {
     pub(crate) fn run(self, node: ClientArgs) -> Result<CommandOutput, CliError> {
-        run(node, async |client| self.execute(client, input(self.file.as_deref())?).await)
+        run(node, async |client| self.execute(client, input(self.command.file.as_deref())?).await)
     }
 
     pub(super) async fn execute(
@@ -79,14 +97,15 @@ impl Load {
         client: Client,
         input: impl Read + Send + 'static,
     ) -> Result<CommandResult, CliError> {
-        if self.keep && self.save_cursor.is_some() {
+        let LoadCommand { file, save_cursor, json } = &self.command;
+        if self.options.keep && save_cursor.is_some() {
             return Err(CliError::usage("--keep would skip changes for good: omit it or --save-cursor"));
         }
-        let prefix = parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to load all keys")?;
+        let prefix = self.options.prefix()?;
         let dump = DumpReader::open(decode(input))?;
         let cursor_file =
-            check_target(&client, &dump.manifest, &prefix, self.file.as_deref(), self.save_cursor.as_deref()).await?;
-        let mut loader = Loader::new(client, if self.keep { Keep::Values } else { Keep::Nothing }, None);
+            check_target(&client, &dump.manifest, &prefix, file.as_deref(), save_cursor.as_deref()).await?;
+        let mut loader = Loader::new(client, if self.options.keep { Keep::Values } else { Keep::Nothing }, None);
         let is_feed = dump.manifest.route.is_some();
         let lines = BackgroundReader::spawn(dump)?;
         let result = loader.write_lines(lines, &prefix, cursor_file).await;
@@ -102,7 +121,7 @@ impl Load {
             notes.extend(unmatched_prefix_note(&prefix, loaded.keys));
         }
         let mut output = CommandOutput::default();
-        if self.json {
+        if *json {
             let LoadStats { keys, written, replaced, deleted, expired, .. } = loaded;
             output = CommandOutput::json(&json!({
                 "keys": keys, "written": written, "replaced": replaced, "deleted": deleted, "expiredValues": expired
@@ -128,12 +147,14 @@ pub(super) enum Keep {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LoadStats {
     pub(super) keys: u64,
-    written: u64,
+    pub(super) written: u64,
     /// How many of the written keys had other values, and how many have none now.
-    replaced: u64,
-    deleted: u64,
+    pub(super) replaced: u64,
+    pub(super) deleted: u64,
     /// Number of values that were skipped because they had expired.
     expired: u64,
+    /// Number of keys that had such values.
+    pub(super) expired_keys: u64,
     /// Keys that exceed a limit, each with the reason. Concurrent writes on different nodes can push a key over one.
     oversized_keys: Vec<String>,
 }
@@ -184,6 +205,9 @@ pub(super) struct Loader {
     writes: JoinSet<(Key, sloop_client::Result<(Effect, u64)>)>,
     /// The keys that are being written, with the total size of their values.
     in_flight: BTreeMap<Key, usize>,
+    /// Whether to expect that a key is absent if the last one was, which saves the read of a linearizable key.
+    pub(super) expects_new_keys: bool,
+    was_created: bool,
 }
 
 impl Loader {
@@ -195,6 +219,8 @@ impl Loader {
             stats: LoadStats::default(),
             writes: JoinSet::new(),
             in_flight: BTreeMap::new(),
+            expects_new_keys: false,
+            was_created: false,
         }
     }
 
@@ -212,30 +238,21 @@ impl Loader {
     pub(super) async fn prune(&mut self, prefix: &[u8], is_saved: impl Fn(&Key) -> bool) -> Result<(), CliError> {
         let result = async {
             self.client.announce_delete(prefix).await?;
-            let proven = pass_barrier(&self.client, prefix).await?.unwrap_or_default();
-            let quorum = with_retries(|| self.client.cluster_wide_quorum()).await?.max(proven);
-            let mut listing = self.client.list(prefix.to_vec()).strict().quorum(quorum);
-            let mut retries = Retries::default();
-            loop {
-                match listing.next_page().await {
-                    Ok(None) => return Ok(()),
-                    Ok(Some(page)) => {
-                        retries = Retries::default();
-                        for key in page.into_iter().filter(|key| !is_saved(key)) {
-                            self.throttle.admit(&key, &[]).await;
-                            self.write(key, vec![]).await?;
-                        }
-                    }
-                    Err(error) => retries.wait(error).await?,
+            let mut listing = FullListing::start(&self.client, prefix).await?;
+            while let Some(page) = listing.next_page().await? {
+                for key in page.into_iter().filter(|key| !is_saved(key)) {
+                    self.throttle.admit(&key, &[]).await;
+                    self.write(key, vec![]).await?;
                 }
             }
+            Ok(())
         };
         let result = Box::pin(result).await;
         self.finish(result).await
     }
 
     /// Waits for the writes in flight. Returns `result`, unless it is a success and one of them fails.
-    async fn finish<T>(&mut self, mut result: Result<T, CliError>) -> Result<T, CliError> {
+    pub(super) async fn finish<T>(&mut self, mut result: Result<T, CliError>) -> Result<T, CliError> {
         while !self.writes.is_empty() {
             let finished = self.finish_one().await;
             result = result.and_then(|value| finished.map(|()| value));
@@ -328,7 +345,7 @@ impl Loader {
     }
 
     /// Starts to write a key once the concurrency limits allow it.
-    async fn write(&mut self, key: Key, values: Vec<SavedValue>) -> Result<(), CliError> {
+    pub(super) async fn write(&mut self, key: Key, values: Vec<SavedValue>) -> Result<(), CliError> {
         if let Err(reason) = SavedValue::validate_all(&key, &values) {
             self.stats.refuse(&key, &reason);
             return Ok(());
@@ -342,8 +359,9 @@ impl Loader {
         self.in_flight.insert(key.clone(), values.iter().map(SavedValue::bytes).sum());
         let client = self.client.clone();
         let keep = self.keep != Keep::Nothing;
+        let is_likely_absent = self.expects_new_keys && self.was_created;
         self.writes.spawn(async move {
-            let loaded = Box::pin(load_key(&client, &key, values, keep)).await;
+            let loaded = Box::pin(load_key(&client, &key, values, keep, is_likely_absent)).await;
             (key, loaded)
         });
         Ok(())
@@ -356,6 +374,8 @@ impl Loader {
         match written {
             Ok((effect, expired)) => {
                 self.stats.expired += expired;
+                self.stats.expired_keys += u64::from(expired > 0);
+                self.was_created = effect == Effect::Created;
                 self.stats.keys += 1;
                 self.stats.written += u64::from(effect != Effect::Unchanged);
                 self.stats.replaced += u64::from(effect == Effect::Replaced);

@@ -25,7 +25,18 @@ pub(super) async fn load_key(
     key: &Key,
     mut values: Vec<SavedValue>,
     keep: bool,
+    is_likely_absent: bool,
 ) -> Result<(Effect, u64)> {
+    if is_likely_absent
+        && key.is_linearizable()
+        && let [saved] = &values[..]
+    {
+        match send(None, || put(client, key, saved).if_absent()).await {
+            Ok(()) => return Ok((Effect::Created, 0)),
+            Err(Error::Server(ServerError::PreconditionFailed { .. } | ServerError::AlreadyExpired { .. })) => {}
+            Err(error) => return Err(error),
+        }
+    }
     // The sort is stable, so siblings keep their order.
     values.sort_by(|left, right| left.field.cmp(&right.field));
     let mut expired = 0;
@@ -77,20 +88,16 @@ fn remove_expired(values: &mut Vec<SavedValue>, now: WallTime) -> u64 {
 /// Replaces what `entry` has with `values`.
 async fn write(client: &Client, entry: &Entry, values: &[SavedValue]) -> Result<()> {
     let key = entry.key();
-    let copy = KeyCopy { context: entry.reply().context.clone(), values: values.to_vec() };
+    let copy = || KeyCopy { context: entry.reply().context.clone(), values: values.to_vec() };
     // The ID depends only on the write and on what it replaces, so a late write of a killed load is deduplicated. On a
     // linearizable key, the condition of the write does that.
-    let id = OperationId::new(format!("load-{:016x}", copy.digest())).expect("it has fewer than 64 bytes");
-    let id = (!key.is_linearizable()).then_some(id);
+    let id = (!key.is_linearizable())
+        .then(|| OperationId::new(format!("load-{:016x}", copy().digest())).expect("it has fewer than 64 bytes"));
     match values {
         [] => send(id, || client.delete(key).context(entry)).await,
-        [SavedValue { field: None, value, expires_at }] => {
-            let put = || client.put(key, value.clone()).context(entry);
-            let expires_at = expires_at.map(|time| UNIX_EPOCH + Duration::from_millis(time.0));
-            send(id, || expires_at.map_or_else(put, |time| put().expires_at(time))).await
-        }
+        [saved @ SavedValue { field: None, .. }] => send(id, || put(client, key, saved).context(entry)).await,
         _ => {
-            let patch = Patch { copy: Some(Box::new(copy)), ..Patch::new(key.clone(), vec![]) };
+            let patch = Patch { copy: Some(Box::new(copy())), ..Patch::new(key.clone(), vec![]) };
             let restore = |is_restore| client.raw_patch(Patch { is_restore, ..patch.clone() });
             match send(id.clone(), || restore(false)).await {
                 // Only a key that concurrent writes had pushed over the limits needs the admin permission.
@@ -101,6 +108,14 @@ async fn write(client: &Client, entry: &Entry, values: &[SavedValue]) -> Result<
                 result => result,
             }
         }
+    }
+}
+
+fn put(client: &Client, key: &Key, saved: &SavedValue) -> Operation<WriteResult> {
+    let put = client.put(key, saved.value.clone());
+    match saved.expires_at {
+        Some(time) => put.expires_at(UNIX_EPOCH + Duration::from_millis(time.0)),
+        None => put,
     }
 }
 

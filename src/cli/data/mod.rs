@@ -23,8 +23,10 @@ mod cursor_file;
 mod mirror;
 mod catch_up;
 mod changes;
+mod key_set;
 mod load_key;
 mod load;
+mod import;
 mod backup;
 
 #[cfg(test)]
@@ -34,6 +36,7 @@ pub(crate) use self::backup::Backup;
 pub(crate) use self::changes::Changes;
 pub(crate) use self::dump::Dump;
 pub(crate) use self::edit::{Add, Touch};
+pub(crate) use self::import::Import;
 pub(crate) use self::keys::Keys;
 pub(crate) use self::load::Load;
 pub(crate) use self::lock::Lock;

@@ -1,8 +1,6 @@
 //! `sloop backup restore`.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
-use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 
 use argh::FromArgs;
@@ -13,30 +11,23 @@ use super::{chain, file, revisions};
 use crate::command::{CliError, CommandOutput, confirm, print_stderr};
 use crate::config::parse_rate;
 use crate::data::dump_reader::DumpReader;
-use crate::data::load::{Keep, Loader};
+use crate::data::key_set::KeySet;
+use crate::data::load::{Keep, LoadArgs, Loader};
 use crate::data::manifest::Manifest;
 use crate::data::partitions::Partitions;
 use crate::data::retry::with_retries;
 use crate::data::run::{CommandResult, unmatched_prefix_note};
-use crate::format;
-use crate::options::parse_path;
+use crate::options::{WithGlobalArgs, parse_path};
+
+pub(super) type Restore = WithGlobalArgs<LoadArgs, RestoreCommand>;
 
 /// Restore a backup into a running cluster. Each key in the backup is set to exactly its saved values, in one step.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "restore", help_triggers("-h", "--help"))]
-pub(super) struct Restore {
+pub(super) struct RestoreCommand {
     /// backup file, or - for standard input
     #[argh(positional, from_str_fn(parse_path))]
     path: PathBuf,
-    /// restore only keys with this prefix
-    #[argh(option)]
-    prefix: Option<String>,
-    /// interpret the prefix as hexadecimal
-    #[argh(switch)]
-    hex: bool,
-    /// skip keys that already have different values
-    #[argh(switch)]
-    keep: bool,
     /// also delete the keys that the backup does not have, within its prefix and --prefix
     #[argh(switch)]
     prune: bool,
@@ -53,10 +44,15 @@ pub(super) struct Restore {
 
 impl Restore {
     pub(super) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
-        let requested =
-            format::parse_prefix_option(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
+        self.command.execute(&self.options, client).await
+    }
+}
+
+impl RestoreCommand {
+    async fn execute(self, options: &LoadArgs, client: Client) -> Result<CommandResult, CliError> {
+        let requested = options.prefix()?;
         let ring = self.ring(&client).await?;
-        let keep = match (self.keep, &self.partitions) {
+        let keep = match (options.keep, &self.partitions) {
             (_, Some(_)) => Keep::Writes(ring),
             (true, None) => Keep::Values,
             (false, None) => Keep::Nothing,
@@ -143,27 +139,6 @@ impl Restore {
             return Err(CliError::usage(format!("--partitions: the cluster has {count} partitions, numbered from 0")));
         }
         Ring::try_new(count).ok_or_else(|| CliError::failure(format!("the node reports {count} partitions")))
-    }
-}
-
-/// A set of keys in 16 bytes each. Its hashes are seeded at random, so no two keys collide in practice.
-#[derive(Default)]
-struct KeySet {
-    hasher: RandomState,
-    hashes: BTreeSet<[u64; 2]>,
-}
-
-impl KeySet {
-    fn insert(&mut self, key: &Key) {
-        self.hashes.insert(self.hash(key));
-    }
-
-    fn contains(&self, key: &Key) -> bool {
-        self.hashes.contains(&self.hash(key))
-    }
-
-    fn hash(&self, key: &Key) -> [u64; 2] {
-        [0_u8, 1].map(|half| self.hasher.hash_one((half, key.as_bytes())))
     }
 }
 

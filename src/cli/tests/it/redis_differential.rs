@@ -5,13 +5,13 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::process::{Child, Command, Stdio};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use sloop_loadgen::workload::Rng;
 
 use crate::harness::{NodeBuilder, TIMEOUT, eventually, strings};
 use crate::machine::private_address;
+use crate::redis_server::RedisServer;
 use crate::settings::{seeded_rng, setting};
 
 /// The resolution at which expiry times are compared, in seconds. The test takes far less than half of it.
@@ -469,31 +469,11 @@ impl Connection {
     }
 }
 
-/// A `redis-server` without persistence. Dropping it kills the process.
-struct RedisServer(Child);
-
-impl RedisServer {
-    fn start(addr: SocketAddr) -> RedisServer {
-        let mut command = Command::new("redis-server");
-        command.args(["--bind", &addr.ip().to_string(), "--port", &addr.port().to_string()]);
-        command.args(["--save", "", "--protected-mode", "no"]).stdin(Stdio::null()).stdout(Stdio::null());
-        RedisServer(command.spawn().expect("this test needs redis-server"))
-    }
-}
-
-impl Drop for RedisServer {
-    fn drop(&mut self) {
-        // The server may have exited already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[test]
 #[ignore = "needs redis-server"]
 fn random_commands_get_the_replies_of_redis() {
     let redis_addr = private_address();
-    let _redis = RedisServer::start(redis_addr);
+    let _redis = RedisServer::start(redis_addr, &[]);
     let node = NodeBuilder::new().start_with(&["--redis", "127.0.0.1:0", "--partitions", "16"]);
     let (mut redis, mut sloop) = (Connection::open(redis_addr), Connection::open(node.redis()));
     #[expect(clippy::disallowed_methods, reason = "absolute expiry times have to be in the future")]

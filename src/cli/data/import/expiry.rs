@@ -1,0 +1,172 @@
+//! Parses the attribute that `--expires-from` names: a Unix time, or a date as programs and spreadsheets write it.
+
+use std::time::UNIX_EPOCH;
+
+use sloop_client::WallTime;
+
+/// Smaller numbers are durations or the day numbers of a spreadsheet. As seconds, this is in 1973.
+const MIN_SECONDS: u64 = 100_000_000;
+
+/// From here on, a number counts milliseconds. As seconds, it would be after the year 5000.
+const MIN_MILLIS: u64 = 1_000 * MIN_SECONDS;
+
+const MONTHS: [&str; 12] = [
+    "january",
+    "february",
+    "march",
+    "april",
+    "may",
+    "june",
+    "july",
+    "august",
+    "september",
+    "october",
+    "november",
+    "december",
+];
+const WEEKDAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
+
+const NOT_A_TIME: &str = "is not a time: use Unix seconds, a date such as 2027-03-04 or 2027-03-04 15:30+01:00, or \
+                          nothing for a key that never expires";
+
+/// How to read a date such as 03/04/2027.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DateOrder {
+    DayFirst,
+    MonthFirst,
+}
+
+/// Parses a time, which is in UTC unless it has an offset. The error completes a sentence that starts with the text.
+pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<WallTime, &'static str> {
+    let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, "0"));
+    match (number(whole), millis(fraction)) {
+        (Some(time @ MIN_MILLIS..), Some(_)) if time < 1_000 * MIN_MILLIS => Ok(WallTime(time)),
+        (Some(MIN_MILLIS..), Some(_)) => Err("is too large for Unix seconds or milliseconds"),
+        (Some(seconds @ MIN_SECONDS..), Some(millis)) => Ok(WallTime(1_000 * seconds + millis)),
+        (Some(_), Some(_)) if text.len() != "20270304".len() || whole != text => {
+            Err("is too small for Unix seconds, so it may be a duration or a spreadsheet's day number: use a date, or \
+             nothing for a key that never expires")
+        }
+        (None, _) | (_, None) if text.parse::<f64>().is_ok() => Err(NOT_A_TIME),
+        _ => parse_date(&text.to_ascii_lowercase(), order),
+    }
+}
+
+fn number(text: &str) -> Option<u64> {
+    if text.starts_with('+') { None } else { text.parse().ok() }
+}
+
+/// Converts the decimal places of a second.
+fn millis(places: &str) -> Option<u64> {
+    if places.is_empty() || !places.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    Some(places.bytes().chain(*b"00").take(3).fold(0, |sum, digit| 10 * sum + u64::from(digit - b'0')))
+}
+
+fn parse_date(text: &str, order: Option<DateOrder>) -> Result<WallTime, &'static str> {
+    let (date, clock) = match text.find(':') {
+        Some(colon) => {
+            let date = text[..colon].trim_end_matches(|c: char| c.is_ascii_digit());
+            (date, &text[date.len()..])
+        }
+        None => (text, "0:00"),
+    };
+    let mut words = Vec::from_iter(
+        date.split(|c: char| !c.is_alphanumeric())
+            .filter(|word| !word.is_empty() && position(&WEEKDAYS, word).is_none()),
+    );
+    words.pop_if(|word| ["t", "at"].contains(word));
+    // date(1) prints the year last.
+    let clock = match clock.rsplit_once(' ') {
+        Some((clock, year)) if words.len() == 2 => {
+            words.push(year);
+            clock
+        }
+        _ => clock,
+    };
+    let [year, month, day] = calendar_date(&words, date.contains('.'), order)?;
+    let midnight = humantime::parse_rfc3339(&format!("{year:04}-{month:02}-{day:02}T00:00:00Z"))
+        .map_err(|_| "is not a valid date from 1970 to 9999")?;
+    let midnight = WallTime(midnight.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64);
+    Ok(midnight.offset_by(time_of_day(clock)?))
+}
+
+/// Returns the position, from 1, of the name that `word` is or abbreviates.
+fn position(names: &[&str], word: &str) -> Option<u64> {
+    names.iter().position(|name| word.len() >= 3 && name.starts_with(word)).map(|index| index as u64 + 1)
+}
+
+/// Returns the year, month and day. Dates with dots always begin with the day.
+fn calendar_date(words: &[&str], has_dots: bool, order: Option<DateOrder>) -> Result<[u64; 3], &'static str> {
+    // Letters after a number are the end of an ordinal, or the "t" of ISO 8601.
+    let digits = |word: &str| number(word.trim_end_matches(['s', 't', 'n', 'r', 'd', 'h'])).ok_or(NOT_A_TIME);
+    let is_year = |word: &str| digits(word).is_ok_and(|year| year >= 1_000);
+    match *words {
+        [compact] if compact.trim_end_matches('t').len() == 8 => {
+            digits(compact).map(|date| [date / 10_000, date / 100 % 100, date % 100])
+        }
+        [year, month, day] if is_year(year) => {
+            Ok([digits(year)?, position(&MONTHS, month).map_or_else(|| digits(month), Ok)?, digits(day)?])
+        }
+        [first, second, year] if is_year(year) => {
+            let (month, day) = match (position(&MONTHS, first), position(&MONTHS, second)) {
+                (Some(month), _) => (month, digits(second)?),
+                (_, Some(month)) => (month, digits(first)?),
+                _ => match (digits(first)?, digits(second)?, order) {
+                    (month, day, Some(DateOrder::MonthFirst)) => (month, day),
+                    (day, month, _) if order.is_some() || has_dots || day > 12 || day == month => (month, day),
+                    (month, day @ 13.., _) => (month, day),
+                    _ => {
+                        return Err(
+                            "may begin with the day or the month: add --dates day-first or --dates month-first",
+                        );
+                    }
+                },
+            };
+            Ok([digits(year)?, month, day])
+        }
+        [_, _, year] if digits(year).is_ok() => Err("has no year of four digits: write it like 2027-03-04"),
+        _ => Err(NOT_A_TIME),
+    }
+}
+
+/// Parses a text such as `3:30 pm +01:00` into milliseconds after midnight in UTC.
+fn time_of_day(text: &str) -> Result<i64, &'static str> {
+    let (clock, rest) =
+        text.split_at(text.find(|c: char| !c.is_ascii_digit() && !":.,".contains(c)).unwrap_or(text.len()));
+    let (clock, fraction) = clock.split_once(['.', ',']).unwrap_or((clock, "0"));
+    let (hour, minute, second) = match Vec::from_iter(clock.split(':').map(number))[..] {
+        [Some(hour), Some(minute @ ..60)] if fraction == "0" => (hour, minute, 0),
+        [Some(hour), Some(minute @ ..60), Some(second @ ..=60)] => (hour, minute, second),
+        _ => return Err(NOT_A_TIME),
+    };
+    let rest = rest.trim_start();
+    let (hour, zone) = match (hour, rest.split_at_checked(2)) {
+        (1..=12, Some(("am", zone))) => (hour % 12, zone),
+        (1..=12, Some(("pm", zone))) => (hour % 12 + 12, zone),
+        (..24, _) => (hour, rest),
+        _ => return Err(NOT_A_TIME),
+    };
+    let local = 1_000 * (3_600 * hour + 60 * minute + second) + millis(fraction).ok_or(NOT_A_TIME)?;
+    let offset =
+        offset_minutes(zone.trim()).ok_or("has an unknown or ambiguous time zone: use an offset such as +01:00")?;
+    Ok(local.cast_signed() - 60_000 * offset)
+}
+
+fn offset_minutes(zone: &str) -> Option<i64> {
+    let zone = ["z", "utc", "gmt"].iter().find_map(|name| zone.strip_prefix(name)).unwrap_or(zone).trim_start();
+    // Go and JavaScript add the zone's name after its offset.
+    let (sign, digits) = match zone.split(' ').next()?.split_at_checked(1) {
+        None if zone.is_empty() => return Some(0),
+        Some(("+", digits)) => (1, digits),
+        Some(("-", digits)) => (-1, digits),
+        _ => return None,
+    };
+    let (hours, minutes) = match digits.split_once(':') {
+        Some((hours, minutes)) => (number(hours)?, number(minutes)?),
+        None if digits.len() <= 2 => (number(digits)?, 0),
+        None => (number(digits)? / 100, number(digits)? % 100),
+    };
+    (hours < 24 && minutes < 60).then(|| sign * (60 * hours + minutes).cast_signed())
+}

@@ -1,0 +1,201 @@
+//! Connects to the Redis or Valkey server that is imported. No error contains its URL, which may have a password.
+
+use std::path::Path;
+use std::time::Duration;
+use std::{env, fs, vec};
+
+use redis::{
+    Client, ClientTlsConfig, Cmd, Connection, ConnectionAddr, ErrorKind, FromRedisValue, IntoConnectionInfo,
+    ProtocolVersion, RedisError, RedisResult, TlsCertificates, Value, cmd,
+};
+use sloop_resp::Database;
+
+use crate::command::CliError;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The variable from which redis-cli takes its password.
+const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
+
+const URL_FORM: &str = "write it as redis://USER:PASSWORD@HOST:PORT/DATABASE, or with rediss:// for TLS, and \
+                        percent-encode special characters in the password";
+
+/// The PEM files for a server with TLS.
+pub(super) struct TlsFiles<'a> {
+    pub(super) ca: Option<&'a Path>,
+    pub(super) cert: Option<&'a Path>,
+    pub(super) key: Option<&'a Path>,
+}
+
+pub(super) struct Server {
+    client: Client,
+    /// The database that the URL names.
+    named: Option<i64>,
+}
+
+/// A connection, and what the server has said about itself.
+pub(super) struct Session {
+    connection: Connection,
+    selected: i64,
+    /// The databases to import, including empty ones.
+    pub(super) databases: Vec<i64>,
+    /// Whether the server has no keys in any database.
+    pub(super) is_empty: bool,
+    /// Whether it is one shard of a Redis Cluster.
+    pub(super) is_shard: bool,
+    pub(super) has_field_ttls: bool,
+    /// Whether it has `PEXPIRETIME`, which came with Redis 7.
+    pub(super) has_expire_time: bool,
+}
+
+impl Server {
+    pub(super) fn new(text: &str, tls: &TlsFiles) -> Result<Server, CliError> {
+        let invalid = || CliError::usage(format!("the source is not a valid Redis URL: {URL_FORM}"));
+        let url = redis::parse_redis_url(text).ok_or_else(invalid)?;
+        let info = url.clone().into_connection_info().map_err(|_| invalid())?;
+        let is_socket = matches!(info.addr(), ConnectionAddr::Unix(_));
+        // After a `#` or `?` in a password, its start would be taken for the host and port.
+        if !is_socket && [url.query(), url.fragment()].into_iter().flatten().any(|rest| rest.contains('@')) {
+            return Err(invalid());
+        }
+        let mut settings = info.redis_settings().clone().set_protocol(ProtocolVersion::RESP2);
+        let named = match url.query_pairs().find(|(name, _)| name == "db") {
+            Some((_, number)) => Some(number.parse().map_err(|_| invalid())?),
+            None => (!is_socket && !url.path().trim_matches('/').is_empty()).then_some(settings.db()),
+        };
+        if settings.password().is_none()
+            && let Ok(password) = env::var(PASSWORD_VARIABLE)
+            && !password.is_empty()
+        {
+            settings = settings.set_password(password);
+        }
+        let info = info.set_redis_settings(settings);
+        let client = match tls.read()? {
+            Some(certificates) => Client::build_with_tls(info, certificates),
+            None => Client::open(info),
+        };
+        let client = client.map_err(|error| CliError::usage(format!("cannot use TLS for the source: {error}")))?;
+        Ok(Server { client, named })
+    }
+
+    pub(super) fn connect(&self) -> Result<Session, CliError> {
+        self.try_connect().map_err(|error| self.error(&error))
+    }
+
+    fn try_connect(&self) -> RedisResult<Session> {
+        let mut connection = self.client.get_connection_with_timeout(CONNECT_TIMEOUT)?;
+        connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        connection.set_write_timeout(Some(REPLY_TIMEOUT))?;
+        let info: String = cmd("INFO").query(&mut connection)?;
+        // The lines of the databases look like `db0:keys=9,expires=2,avg_ttl=0,subexpiry=1`.
+        let used: Vec<(i64, &str)> = Vec::from_iter(info.lines().filter_map(|line| {
+            let (number, counts) = line.strip_prefix("db")?.split_once(':')?;
+            Some((number.parse().ok()?, counts))
+        }));
+        let mut counts = used.iter().flat_map(|(_, counts)| counts.split(',')).filter_map(|it| it.split_once('='));
+        let has_expire_time = match cmd("PEXPIRETIME").arg("").exec(&mut connection) {
+            Err(error) if error.is_io_error() => return Err(error),
+            result => result.err().is_none_or(|error| error.code() != Some("ERR")),
+        };
+        let mut session = Session {
+            connection,
+            selected: self.client.get_connection_info().redis_settings().db(),
+            databases: Vec::from_iter(self.named),
+            is_empty: used.is_empty(),
+            is_shard: info.lines().any(|line| line == "cluster_enabled:1"),
+            has_field_ttls: counts
+                .any(|(name, count)| ["subexpiry", "keys_with_volatile_items"].contains(&name) && count != "0"),
+            has_expire_time,
+        };
+        if self.named.is_none() {
+            for number in (0..).take_while(|number| Database::new(*number).is_some()) {
+                match session.select(number) {
+                    Ok(()) => session.databases.push(number),
+                    Err(error) if error.is_io_error() => return Err(error),
+                    Err(_) => break,
+                }
+            }
+            // A database with keys is never left out: if it cannot be selected, the import fails.
+            session.databases.extend(used.iter().map(|(number, _)| number));
+            session.databases.sort_unstable();
+            session.databases.dedup();
+        }
+        Ok(session)
+    }
+
+    pub(super) fn error(&self, error: &RedisError) -> CliError {
+        let address = self.client.get_connection_info().addr();
+        let failure = |reason: &str| CliError::failure(format!("cannot read the source at {address}: {reason}"));
+        let text = error.to_string();
+        if error.kind() == ErrorKind::AuthenticationFailed {
+            // The server's reply may repeat the password.
+            failure("it rejected the user name or password")
+        } else if error.code() == Some("NOAUTH") {
+            failure(&format!("it needs a password: set {PASSWORD_VARIABLE}, or use redis://:PASSWORD@HOST"))
+        } else if text.contains("invalid peer certificate") {
+            failure(&text).with_hint("Give its CA with --source-ca. To skip the check, end the URL with #insecure")
+        } else if text.contains("CertificateRequired") {
+            failure("it needs a client certificate: give --source-cert and --source-key")
+        } else if text.contains("ProtocolVersion") {
+            failure("it does not support TLS 1.3")
+        } else if error.is_timeout() || (error.is_connection_dropped() && !error.is_connection_refusal()) {
+            failure(&text).with_hint("If it uses TLS, the URL must begin with rediss://, and otherwise with redis://")
+        } else {
+            failure(&text)
+        }
+    }
+}
+
+impl Session {
+    /// Switches to a database, unless it is the current one: a server with only one may reject `SELECT`.
+    pub(super) fn select(&mut self, number: i64) -> RedisResult<()> {
+        if number != self.selected {
+            cmd("SELECT").arg(number).exec(&mut self.connection)?;
+            self.selected = number;
+        }
+        Ok(())
+    }
+
+    pub(super) fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> RedisResult<T> {
+        command.query(&mut self.connection)
+    }
+
+    /// Sends commands together, and returns their replies, of which some may be errors.
+    pub(super) fn run(&mut self, pipeline: &Pipeline) -> RedisResult<vec::IntoIter<Value>> {
+        if pipeline.len > 0 {
+            self.connection.send_packed_command(&pipeline.packed)?;
+        }
+        let replies: RedisResult<Vec<_>> = (0..pipeline.len).map(|_| self.connection.recv_response()).collect();
+        Ok(replies?.into_iter())
+    }
+}
+
+/// Commands in their encoded form. The pipeline of the `redis` crate allocates memory for each one.
+#[derive(Default)]
+pub(super) struct Pipeline {
+    command: Cmd,
+    packed: Vec<u8>,
+    len: usize,
+}
+
+impl Pipeline {
+    pub(super) fn push(&mut self, words: &[&[u8]]) {
+        self.command.clear();
+        self.command.arg(words).write_packed_command(&mut self.packed);
+        self.len += 1;
+    }
+}
+
+impl TlsFiles<'_> {
+    fn read(&self) -> Result<Option<TlsCertificates>, CliError> {
+        let read = |path: Option<&Path>| path.map(|path| fs::read(path).map_err(CliError::for_path(path))).transpose();
+        let client_tls = match (read(self.cert)?, read(self.key)?) {
+            (Some(client_cert), Some(client_key)) => Some(ClientTlsConfig { client_cert, client_key }),
+            (None, None) => None,
+            _ => return Err(CliError::usage("give both --source-cert and --source-key")),
+        };
+        let root_cert = read(self.ca)?;
+        Ok((client_tls.is_some() || root_cert.is_some()).then_some(TlsCertificates { client_tls, root_cert }))
+    }
+}

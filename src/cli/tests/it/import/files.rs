@@ -1,0 +1,232 @@
+//! CSV and JSON Lines.
+
+use std::io::Write;
+use std::process::Stdio;
+
+use flate2::write::GzEncoder;
+use serde_json::{Value, json};
+
+use super::{LATER, Target};
+use crate::command::{Run, sloop};
+use crate::harness::eventually;
+
+const CLEAN: &str = "sku,name,price\n007,\"Bolt, 6\"\" long\",3.10\n008,Crème brûlée,\n";
+
+pub(super) fn gzip(text: &str) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(vec![], flate2::Compression::fast());
+    encoder.write_all(text.as_bytes()).unwrap();
+    encoder.finish().unwrap()
+}
+
+#[test]
+fn table_as_people_save_it_imports_like_a_clean_one() {
+    let target = Target::start();
+    let semicolons = "sku;name;price\n007;\"Bolt, 6\"\" long\";3.10\n008;Crème brûlée;\n";
+    let texts = [
+        CLEAN.to_owned(),
+        semicolons.to_owned(),
+        semicolons.replace(';', "\t"),
+        semicolons.replace(';', "|"),
+        semicolons.replace(';', "; "),
+        semicolons.replace('\n', ";\n"),
+        format!("sep=;\n{semicolons}"),
+        format!("\u{feff}{}", CLEAN.replace('\n', "\r\n")),
+        CLEAN.replace('\n', "\r"),
+        CLEAN.trim_end().to_owned(),
+        CLEAN.replace('\n', "\n\n  \n,,\n"),
+        CLEAN.replace("sku,name", " sku ,\"name\" "),
+        CLEAN.replace("008", "\u{feff}sku,name,price\n008"),
+        format!("\"Q1\" prices, by \"SKU\n,,\n# Exported: today\n{CLEAN}"),
+    ];
+    let mut files = Vec::from_iter(texts.map(|text| ("a.csv", text.into_bytes())));
+    files.push(("A.TXT", format!("\u{feff}{CLEAN}").encode_utf16().flat_map(u16::to_le_bytes).collect()));
+    files.push(("a.csv.gz", gzip(CLEAN)));
+    for (i, (name, bytes)) in files.into_iter().enumerate() {
+        let counts = target.import(&target.file(name, bytes), &format!("--key {i}:{{SKU}} --json")).expect_code(0);
+        assert_eq!(counts.json()["keys"], 2, "file {i}");
+        let fields = |sku| target.get(&format!("{i}:{sku}"))["fields"].clone();
+        assert_eq!(fields("007"), json!({"sku": "007", "name": "Bolt, 6\" long", "price": "3.10"}), "file {i}");
+        assert_eq!(fields("008"), json!({"sku": "008", "name": "Crème brûlée", "price": ""}), "file {i}");
+    }
+}
+
+#[test]
+fn cells_and_names_keep_their_text() {
+    let target = Target::start();
+    let file = target.file("a.csv", "Item No,Note,b\r\n 7 , two ,\"a\r\nb\"\r\n");
+    target.import(&file, "--key {{t}}:{item_no}").ok();
+    assert_eq!(target.get("%7Bt%7D:7")["fields"], json!({"Item No": " 7 ", "Note": " two ", "b": "a\r\nb"}));
+}
+
+#[test]
+fn malformed_file_is_rejected_with_line_and_cause() {
+    let target = Target::start();
+    let cases: [(&str, &[u8], &[&str]); 23] = [
+        ("a.csv", b"id,v\r\n\r\n1,\"a\r\nb\"\r\n2,c\r\n1,d\r\n", &["a.csv, line 6: the key \"k:1\"", "a.csv, line 3"]),
+        ("a.csv", b"Prices\nsku;price\n1;2\n", &["line 2", "\"id\"", "\"sku\", \"price\""]),
+        ("a.csv", b"id,v\r1,a\r,b\r", &["line 3", "\"id\" is empty"]),
+        ("a.csv", b"id,v\n1,a\n2,\"b\n3,c\n", &["line 3", "never closed"]),
+        ("a.csv", b"id,v\n1,a\n2,\"b\n3,\"c\"\n", &["line 3", "text follows the quote"]),
+        ("a.csv", b"id,v\n1,a\n2,3,5\n", &["line 3", "3 cells"]),
+        ("a.csv", b"id,v,w\n1,a,b\n2,c", &["line 3", "2 cells"]),
+        ("a.csv", b"id,v\n1,a\n2,cr\xe8me\n", &["line 3", "UTF-8"]),
+        ("a.csv", b"id,gr\xf6\xdfe\n1,a\n", &["line 1", "UTF-8"]),
+        ("a.csv", b"id,v,v\n1,a,b\n", &["line 1", "\"v\" occurs twice"]),
+        ("a.csv", b"ID,Id\n1,2\n", &["could mean \"ID\" or \"Id\""]),
+        ("a.csv", b",id\n0,1\n", &["line 2", "column 1 has a value, but no name"]),
+        ("a.csv", b"id,v\n1,2\nTotal,2\n\n", &["line 3", "totals"]),
+        ("a.csv", b"", &["a.csv: the file is empty"]),
+        ("a.jsonl", b"\n", &["a.jsonl: the file is empty"]),
+        ("a.jsonl", b"{\"id\":1}\n\n{\"id\": 3, \"sta", &["a.jsonl, line 3", "truncated"]),
+        ("a.jsonl", b"{\"id\":1}\n{\"id\":2,}\n", &["line 2", "invalid JSON in column 9"]),
+        ("a.jsonl", b"{\"id\":1}\n{\"sku\":2}\n", &["line 2", "needs the attribute \"id\"", "\"sku\""]),
+        ("a.jsonl", b"{\"id\":null}\n", &["line 1", "\"id\" is empty"]),
+        ("a.jsonl", b"{\"id\":1,\"v\":1,\"v\":2}\n", &["line 1", "\"v\" occurs twice"]),
+        ("a.json", b"[{\"id\":1}]", &["line 1", "JSON array"]),
+        ("a.xlsx", b"PK\x03\x04", &["save the sheet as CSV"]),
+        ("dump.rdb", b"REDIS0011\xfa", &["redis-server", "--dbfilename dump.rdb"]),
+    ];
+    for (name, bytes, texts) in cases {
+        target.assert_rejected(&target.file(name, bytes), "--key k:{id} --skip-unsupported", texts);
+    }
+    let file = target.file("a.csv", "id,v\n1,a\n");
+    target.assert_rejected(&file, "--key k:{id} --expires-from ttl", &["\"ttl\"", "\"id\", \"v\""]);
+    target.assert_rejected(&file, "--key k:{id} --prune", &["need a Redis URL"]);
+    target.assert_rejected(&file, "--key k", &["the same key"]);
+    target.assert_rejected(&file, "--key k:{id", &["literal brace"]);
+    target.assert_rejected(&file, "", &["--key"]);
+}
+
+#[test]
+fn expiry_has_the_usual_spellings() {
+    const HOUR: u64 = 3_600_000;
+    let target = Target::start();
+    let spellings = [
+        (0, "3382041600|3382041600000|3382041600.0|2077-03-04|2077/3/4|20770304|04.03.2077| 4 Mar 2077 |04-MAR-2077"),
+        (0, "March 4th, 2077|2077-03-04T00:00:00Z|2077-03-04 00:00|2077-03-04T05:30:00+05:30|3/3/2077 7:00 PM -0500"),
+        (0, "Thu, 04 Mar 2077 00:00:00 GMT|Thu Mar  4 00:00:00 UTC 2077|2077-03-04 01:00:00+01|Mar 4, 2077 12:00 AM"),
+        (0, "Thu Mar 04 2077 01:00:00 GMT+0100 (Central European Standard Time)|2077-03-04 00:00:00 +0000 UTC"),
+        (250, "3382041600.25|2077-03-04T00:00:00.250999Z"),
+        (12 * HOUR, "2077-03-04 12:00:00 PM|2077-03-04T12:00"),
+        (9 * 24 * HOUR, "13/03/2077|3/13/2077|13-03-2077"),
+    ];
+    let rows = Vec::from_iter(spellings.iter().flat_map(|(after, texts)| texts.split('|').map(move |it| (after, it))));
+    let lines: String = rows.iter().enumerate().map(|(i, (_, text))| format!("{i};{text}\n")).collect();
+    let file = target.file("a.csv", format!("id;Expires At\n{lines}never;\npast;2020-01-01\n"));
+    let counts = target.import(&file, "--key {id} --expires-from expires_at --json").expect_code(0).json();
+    assert_eq!((&counts["created"], &counts["expired"]), (&json!(rows.len() + 1), &json!(1)));
+    for (i, (after, text)) in rows.into_iter().enumerate() {
+        assert_eq!(target.get(&i.to_string())["fieldsExpireAtMillis"], 1_000 * LATER + after, "{text}");
+    }
+    assert_eq!(target.get("never")["fieldsExpireAtMillis"], Value::Null);
+    assert_eq!(target.node.get("/kv/past").status, 404);
+    target.import(&file, "--key {id} --expires-from expires_at --verify").ok();
+}
+
+#[test]
+fn ambiguous_expiry_is_not_guessed() {
+    let target = Target::start();
+    let file = |text: &str| target.file("a.csv", format!("id;ttl\n1;\n2;{text}\n"));
+    let options = "--key {id} --expires-from ttl";
+    for (text, cause) in [
+        ("03/04/2077", "--dates day-first"),
+        ("3/14/77", "four digits"),
+        ("3600", "duration"),
+        ("0", "never expires"),
+        ("3.38E+09", "is not a time"),
+        ("3382041600000000", "too large"),
+        ("2077-02-30", "not a valid date"),
+        ("2077-03-04 12:00 CST", "time zone"),
+        ("2077-03-04 25:00", "is not a time"),
+        ("é:é", "is not a time"),
+    ] {
+        target.assert_rejected(&file(text), options, &["a.csv, line 3", text, cause]);
+    }
+    for (text, order) in [("04/03/2077", "day-first"), ("03/04/2077", "month-first")] {
+        target.import(&file(text), &format!("{options} --dates {order}")).ok();
+        assert_eq!(target.get("2")["fieldsExpireAtMillis"], 1_000 * LATER);
+    }
+}
+
+#[test]
+fn json_keeps_its_digits_and_becomes_a_hash() {
+    let target = Target::start();
+    let lines = "\u{feff}{\"id\": 9007199254740993, \"total\": 19.90, \"paid\": false, \"coupon\": null}\r\n\r\n\
+                 {\"ID\": \"\\u00e9\", \"items\": [{\"n\":1e400}]}";
+    target.import(&target.file("orders", lines), "--key =db0/order:{id}").ok();
+    let expected = json!({"id": "9007199254740993", "total": "19.90", "paid": "false"});
+    assert_eq!(json!(target.hash("order:9007199254740993")), expected);
+    assert_eq!(json!(target.hash("order:é")), json!({"ID": "é", "items": "[{\"n\":1e400}]"}));
+}
+
+#[test]
+fn first_pass_names_exactly_the_keys_beyond_a_limit() {
+    let target = Target::start();
+    let wide = |id: &str, fields: usize| {
+        let more: String = (2..fields).map(|i| format!(",\"f{i}\":{i}")).collect();
+        format!("{{\"id\":\"{id}\",\"ttl\":{LATER}{more}}}")
+    };
+    let large = |id: &str, bytes: usize| json!({"id": id, "ttl": LATER, "v": "x".repeat(bytes - 17)}).to_string();
+    let lines = [
+        wide("a", 1_000),
+        large("b", 1 << 20),
+        wide("=c", 1_024),
+        wide("d", 1_001),
+        large("e", (1 << 20) + 1),
+        wide("=f", 1_025),
+        json!({"id": "g".repeat(1_041)}).to_string(),
+        json!({"id": "h", "": 1}).to_string(),
+        json!({"id": "i", "ttl": "9999-12-31"}).to_string(),
+    ];
+    let (file, options) = (target.file("a.jsonl", lines.join("\n")), "--key {id} --expires-from ttl");
+    let named = ["line 4", "line 5", "line 6", "line 7", "line 8", "line 9", "cannot hold 6 of the keys"];
+    target.assert_rejected(&file, options, &named);
+    let dry_run = || sloop(&["import", &file, "--dry-run", "--key", "{id}", "--expires-from", "ttl"]);
+    dry_run().run().expect_error(1, "line 9");
+    assert_eq!(dry_run().arg("--skip-unsupported").run().ok(), "3 keys can be imported: 0 expired, 6 unsupported\n");
+    target.import(&file, &format!("{options} --skip-unsupported")).expect_error(0, "line 4");
+    assert_eq!(target.keys(), ["=c", "a", "b"]);
+    target.import(&file, &format!("{options} --verify")).expect_error(1, "cannot hold");
+    target.import(&file, &format!("{options} --verify --skip-unsupported")).ok();
+}
+
+#[test]
+fn verify_names_what_a_repeat_repairs() {
+    for prefix in ["k", "=k"] {
+        let target = Target::start();
+        let options = format!("--key {prefix}{{id}} --expires-from ttl --json");
+        // Enough new keys that the existing ones after them are expected to be absent.
+        let new: String = (10..400).map(|i| format!("{i},,\n")).collect();
+        target.import(&target.file("a.csv", "id,ttl,v,old\n1,,a,x\n"), &options).ok();
+        target.import(&target.file("a.csv", format!("id,ttl,v\n2,,b\n3,{LATER},c\n")), &options).ok();
+        let file = target.file("a.csv", format!("id,ttl,v\n{new}1,,a\n2,,b\n3,{LATER},d\n"));
+        let verified = target.import(&file, &format!("{options} --verify")).expect_code(1);
+        assert_eq!(verified.json(), json!({"keys": 393, "missing": 390, "different": 2, "extra": 0, "unsupported": 0}));
+        verified.expect_error(1, &format!("different value: \"{prefix}3\"")).expect_error(1, "missing: ");
+        let changes = |options: &str| {
+            let counts = target.import(&file, options).expect_code(0).json();
+            ["created", "replaced", "unchanged"].map(|name| counts[name].as_u64().unwrap())
+        };
+        assert_eq!(changes(&format!("{options} --keep")), [390, 0, 3]);
+        assert_eq!(changes(&options), [0, 2, 391]);
+        target.import(&file, &format!("{options} --verify")).ok();
+        target.import(&file, &format!("--key {prefix}{{id}} --verify")).expect_error(1, "different expiry");
+    }
+}
+
+#[test]
+fn killed_import_leaves_only_whole_keys() {
+    const KEYS: usize = 1_500;
+    let target = Target::start();
+    let rows: String = (0..KEYS).map(|i| format!("{}{i},{LATER},a,b,c\n", if i % 2 == 0 { "=" } else { "" })).collect();
+    let file = target.file("a.csv", format!("id,ttl,a,b,c\n{rows}"));
+    let words = ["import", &file, "--key", "{id}", "--expires-from", "ttl"];
+    let mut child = target.node.command(&words).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    eventually("the import writes", || target.node.get("/kv/1").status == 200);
+    child.kill().unwrap();
+    child.wait().unwrap();
+    let verify = || target.node.command(&words).args(["--verify", "--json"]).run();
+    assert_eq!(verify().json()["different"], 0);
+    target.node.run(&words).ok();
+    assert_eq!(verify().expect_code(0).json()["keys"], KEYS);
+}

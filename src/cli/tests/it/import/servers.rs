@@ -1,0 +1,180 @@
+//! Running Redis servers.
+
+use std::collections::BTreeMap;
+
+use redis::{Connection, Value, cmd};
+
+use super::{LATER, Target, connect};
+use crate::command::{Run, sloop};
+use crate::harness::eventually;
+use crate::machine::private_address;
+use crate::redis_server::RedisServer;
+use crate::tls::Certificates;
+
+/// Runs commands that are separated by semicolons.
+fn run(connection: &mut Connection, commands: &str) {
+    for command in commands.split(';') {
+        redis::Cmd::new().arg(Vec::from_iter(command.split_whitespace())).exec(connection).unwrap();
+    }
+}
+
+/// Returns the contents and the expiry time of each key in the databases 0 and 3.
+fn everything(connection: &mut Connection) -> BTreeMap<(u8, Vec<u8>), (String, i64)> {
+    let mut found = BTreeMap::new();
+    for database in [3, 0] {
+        run(connection, &format!("SELECT {database}"));
+        for key in cmd("KEYS").arg("*").query::<Vec<Vec<u8>>>(connection).unwrap() {
+            let contents = match &*cmd("TYPE").arg(&key).query::<String>(connection).unwrap() {
+                "string" => format!("{:?}", cmd("GET").arg(&key).query::<Value>(connection)),
+                "hash" => format!("{:?}", cmd("HGETALL").arg(&key).query::<BTreeMap<Vec<u8>, Vec<u8>>>(connection)),
+                _ => {
+                    let range = cmd("ZRANGE").arg(&key).arg(&["0", "-1", "WITHSCORES"]).clone();
+                    format!("{:?}", range.query::<Vec<(Vec<u8>, f64)>>(connection).unwrap())
+                }
+            };
+            let expiry = cmd("PEXPIRETIME").arg(&key).query(connection).unwrap();
+            found.insert((database, key), (contents, expiry));
+        }
+    }
+    found
+}
+
+fn start(options: &[&str]) -> (RedisServer, String) {
+    let addr = private_address();
+    (RedisServer::start(addr, options), format!("redis://{addr}"))
+}
+
+fn pairs(count: usize) -> String {
+    (0..count).map(|i| format!(" {i} {i}")).collect()
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn cut_over_copies_verifies_and_prunes() {
+    let (target, (_server, url)) = (Target::start(), start(&["--databases", "17"]));
+    let (mut source, mut copy) = (connect(&url), connect(&format!("redis://{}", target.node.redis())));
+    run(&mut source, &format!("SELECT 3; SET a three; SELECT 0; MSET {}; SET a zero EXAT {LATER}", pairs(600)));
+    run(&mut source, &format!("HSET user name ada note x; EXPIREAT user {LATER}; HSET full {}", pairs(1_024)));
+    run(&mut source, &format!("ZADD scores 0.1 a -3 b inf c 1e300 d -inf e; ZADD ranks {}", pairs(1_024)));
+    for (key, value) in [(&b""[..], &b""[..]), (b"\xff\0", b"\xffsloop*0\r\n"), (b"large", &[b'x'; 100_000])] {
+        cmd("SET").arg(key).arg(value).exec(&mut source).unwrap();
+    }
+    let expected = everything(&mut source);
+
+    run(&mut source, "RPUSH jobs a; SADD tags a; XADD log * a b; SETRANGE huge 10485760 x; SET far 1 EX 9999999999");
+    run(&mut source, &format!("HSET wide {0}; ZADD long {0}; SET {1} 1", pairs(1_025), "k".repeat(1_036)));
+    cmd("HSET").arg(&["heavy", "f", &"x".repeat(10 << 20)]).exec(&mut source).unwrap();
+    run(&mut source, "SELECT 16; SET high 1; SELECT 0");
+    let names = ["jobs", "tags", "log", "huge", "far", "wide", "long", "kkk", "heavy", "high", "cannot hold 10 "];
+    target.assert_rejected(&url, "", &names);
+    target.import(&url, "--dry-run --skip-unsupported").expect_error(0, "wide");
+    assert_eq!(target.keys(), [""; 0]);
+    target.import(&url, "--skip-unsupported").ok();
+    assert!(everything(&mut copy) == expected);
+    target.import(&url, "--verify --skip-unsupported").ok();
+
+    run(&mut source, &format!("DEL jobs tags log huge far wide long heavy {}", "k".repeat(1_036)));
+    run(&mut source, "HDEL user note; DEL 7; PERSIST a; SET new 1; SELECT 16; FLUSHDB; SELECT 3; FLUSHDB; SELECT 0");
+    let error = target.import(&url, "--verify").expect_code(1).stderr;
+    for line in ["value: \"=db0/user", "extra: \"=db0/7", "expiry: \"=db0/a", "missing: \"=db0/new", "extra: \"=db3/a"]
+    {
+        assert!(error.contains(line) && error.contains("in 5 of the keys"), "{error}");
+    }
+    for key in ["=db", "=db16/a", "=mine", "plain"] {
+        target.node.put(key, "stays");
+    }
+    assert_eq!(target.import(&format!("{url}/0"), "--prune --json").expect_code(0).json()["deleted"], 1);
+    assert_eq!(target.import(&url, "--prune --json").expect_code(0).json()["deleted"], 1);
+    assert!(everything(&mut copy) == everything(&mut source));
+    assert_eq!(target.keys().iter().filter(|key| !key.starts_with("=db0/")).count(), 4);
+
+    // The order of a hash is no difference.
+    run(&mut source, "HDEL full 0; HSET full 0 0");
+    target.import(&url, "--verify").ok();
+    run(&mut source, "FLUSHALL");
+    target.import(&url, "--prune").expect_error(5, "no keys at all");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn server_without_newer_commands_is_imported() {
+    let disabled = ["--rename-command", "PEXPIRETIME", "", "--rename-command", "MEMORY", ""];
+    let (target, (_server, url)) = (Target::start(), start(&disabled));
+    run(&mut connect(&url), &format!("SET a 1 EXAT {LATER}; HSET h f v; ZADD wide {}", pairs(1_025)));
+    target.assert_rejected(&url, "", &["wide"]);
+    target.import(&url, "--skip-unsupported").ok();
+    let expires_at = target.get("=db0/a")["siblings"][0]["expiresAtMillis"].as_u64().unwrap();
+    assert!(expires_at.abs_diff(1_000 * LATER) < 1_000, "{expires_at}");
+    assert_eq!(target.hash("h")["f"], "v");
+    target.import(&url, "--verify --skip-unsupported").ok();
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn shard_of_a_cluster_is_imported_but_not_pruned() {
+    let target = Target::start();
+    let dir = target.dir.path().to_str().unwrap();
+    let (_server, url) = start(&["--cluster-enabled", "yes", "--cluster-port", "16379", "--dir", dir]);
+    let mut source = connect(&url);
+    run(&mut source, "CLUSTER ADDSLOTSRANGE 0 16383");
+    eventually("the shard serves", || cmd("SET").arg(&["a", "1"]).exec(&mut source).is_ok());
+    run(&mut source, "SET b 2");
+    target.assert_rejected(&url, "--prune", &["other shards"]);
+    target.node.put("=db0/elsewhere", "3");
+    target.import(&url, "").expect_error(0, "for each primary");
+    assert_eq!(target.keys(), ["=db0/a", "=db0/b", "=db0/elsewhere"]);
+    target.import(&url, "--verify").ok();
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn password_and_tls_are_used() {
+    let (target, addr) = (Target::start(), private_address());
+    let certificates = Certificates::new(&[&addr.ip().to_string()]);
+    let [ca, cert, key] = ["ca.pem".to_owned(), format!("{}.pem", addr.ip()), format!("{}-key.pem", addr.ip())]
+        .map(|it| certificates.file(&it));
+    let socket = target.dir.path().join("socket").to_str().unwrap().to_owned();
+    let options = format!(
+        "--port 0 --tls-port {} --tls-cert-file {cert} --tls-key-file {key} --tls-ca-cert-file {ca} \
+         --requirepass s3cret/# --unixsocket {socket}",
+        addr.port()
+    );
+    let _server = RedisServer::start(addr, &Vec::from_iter(options.split(' ')));
+    eventually("the socket exists", || std::fs::exists(&socket).unwrap());
+    let user = "ACL SETUSER reader on >s3cret2 ~* +@read +@connection +@transaction +info";
+    run(&mut connect(&format!("unix://{socket}?pass=s3cret%2F%23")), &format!("SELECT 3; SET a 1; {user}"));
+
+    let client = format!("--source-cert {cert} --source-key {key}");
+    let all = format!("--source-ca {ca} {client}");
+    for (credentials, options, cause) in [
+        ("", &all, "needs a password"),
+        (":s3cret-wrong@", &all, "rejected the user name or password"),
+        (":s3cret%2F%23@", &client, "--source-ca"),
+    ] {
+        let failed = target.import(&format!("rediss://{credentials}{addr}"), options).expect_error(5, cause);
+        assert!(!failed.stderr.contains("s3cret"), "{failed:?}");
+    }
+    target.import(&format!("rediss://reader:s3cret2@{addr}"), &all).ok();
+    assert_eq!(target.keys(), ["=db3/a"]);
+    let mut verify = target.node.command(&["import", &format!("rediss://{addr}/#insecure"), "--verify"]);
+    verify.args(client.split(' ')).env("REDISCLI_AUTH", "s3cret/#").run().ok();
+}
+
+#[test]
+fn errors_omit_the_password() {
+    let addr = private_address();
+    let port = addr.port();
+    for (words, cause) in [
+        (format!("redis://:s3cret@{addr}"), "refused"),
+        (format!("redis://:s3cret@{addr} redis://:s3cret@{addr}"), "Unrecognized argument"),
+        (format!("redis://:s3cret@{addr} --key {{id}}"), "omit --key"),
+        (format!("redis://:s3cret@{addr}/x"), "not a valid Redis URL"),
+        (format!("redis://:s3cret/@{addr}"), "percent-encode"),
+        (format!("redis://{}:{port}#s3cret@{addr}", addr.ip()), "percent-encode"),
+        (format!("reids://:s3cret@{addr}"), "not a valid Redis URL"),
+        (format!("s3cret@{addr}"), "not a valid Redis URL"),
+    ] {
+        let error = sloop(&["import", "--dry-run"]).args(words.split(' ')).run().error();
+        assert!(error.contains(cause) && !error.contains("s3cret"), "{words}: {error}");
+    }
+}

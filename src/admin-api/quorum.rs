@@ -50,7 +50,7 @@ impl schemars::JsonSchema for DefaultQuorum {
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
         schemars::json_schema!({
             "description": "A number of replicas, or local for a majority of the replicas in the node's region.",
-            "anyOf": [
+            "oneOf": [
                 {"type": "integer", "minimum": 1, "maximum": sloop_wire::limits::MAX_REPLICATION_FACTOR},
                 {"type": "string", "enum": ["local"]},
             ],

@@ -13,7 +13,7 @@ use base64::Engine as _;
 use bytes::Bytes;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{Error as _, MapAccess, SeqAccess, Visitor};
+use serde::de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use sloop_runtime::fair::Permit;
 use sloop_runtime::net::auth::Permission;
@@ -64,6 +64,13 @@ pub(super) struct BatchGetRequest {
     /// Has no effect.
     #[serde(rename = "next")]
     _next: Option<String>,
+    /// Has no effect.
+    #[serde(rename = "caughtUp")]
+    _caught_up: Option<bool>,
+    /// Has no effect.
+    #[serde(rename = "waitingFor")]
+    #[cfg_attr(test, schemars(with = "Option<Vec<String>>"))]
+    _waiting_for: Option<Vec<IgnoredAny>>,
 }
 
 #[derive(Deserialize)]
@@ -311,5 +318,5 @@ impl<'de> Visitor<'de> for KeyVisitor {
 #[cfg(test)]
 fn keys_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
     let key = [schemars::json_schema!({"type": "string", "minLength": 1}), generator.subschema_for::<KeyObject>()];
-    schemars::json_schema!({"type": "array", "maxItems": MAX_KEYS, "items": {"anyOf": key}})
+    schemars::json_schema!({"type": "array", "maxItems": MAX_KEYS, "items": {"title": "BatchKey", "oneOf": key}})
 }

@@ -1,6 +1,7 @@
 //! The key-value API: `/kv/{key}`, `/kv/` and `/debug/siblings/{key}`.
 
 use std::borrow::Cow;
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -155,22 +156,35 @@ fn may_miss_earlier_attempt(state: &AppState, request: &Request) -> bool {
     is_local || quorum.needed() < quorum.min_intersecting()
 }
 
-/// Picks the representation: raw if `Accept` lists the raw media type and does not rank JSON higher, otherwise JSON.
+/// Picks the representation: raw if `Accept` lists the raw media type and does not prefer JSON, otherwise JSON.
 fn negotiate(headers: &HeaderMap) -> Representation {
-    let json = || [JSON, "application/*", "*/*"].into_iter().find_map(|range| quality(headers, range));
-    match quality(headers, RAW) {
-        Some(raw) if raw > 0.0 && raw >= json().unwrap_or(0.0) => Representation::Raw,
+    let wildcard = || ["application/*", "*/*"].into_iter().find_map(|range| preference(headers, range));
+    // Of two types with the same quality the first wins, but a wildcard only wins with a higher one.
+    let is_preferred = |raw: Preference| match preference(headers, JSON) {
+        Some(json) => raw > json,
+        None => wildcard().is_none_or(|any| raw.quality >= any.quality),
+    };
+    match preference(headers, RAW) {
+        Some(raw) if raw.quality > 0.0 && is_preferred(raw) => Representation::Raw,
         _ => Representation::Json,
     }
 }
 
-/// Returns the quality value (`q`) that `Accept` gives to exactly this media range, or `None` if it is not listed.
-fn quality(headers: &HeaderMap, range: &str) -> Option<f32> {
+/// The quality value (`q`) and the position of a media range in `Accept`. The greater one is preferred.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+struct Preference {
+    quality: f32,
+    position: Reverse<usize>,
+}
+
+/// Returns the preference that `Accept` gives to exactly this media range, or `None` if it is not listed.
+fn preference(headers: &HeaderMap, range: &str) -> Option<Preference> {
     let lines = headers.get_all(ACCEPT).iter().filter_map(|header| header.to_str().ok());
-    for item in lines.flat_map(|line| line.split(',')) {
+    for (index, item) in lines.flat_map(|line| line.split(',')).enumerate() {
         let mut parts = item.split(';').map(str::trim);
         if parts.next().is_some_and(|listed| listed.eq_ignore_ascii_case(range)) {
-            return Some(parts.find_map(|part| part.strip_prefix("q=")?.parse().ok()).unwrap_or(1.0));
+            let quality = parts.find_map(|part| part.strip_prefix("q=")?.parse().ok()).unwrap_or(1.0);
+            return Some(Preference { quality, position: Reverse(index) });
         }
     }
     None
@@ -223,7 +237,7 @@ fn parse_list_request(uri: &Uri, headers: &HeaderMap) -> Result<(ListKeys, Optio
                 listing.limit = u16::try_from(limit).expect("at most a page");
             }
             "cursor" => cursor = Some(value.parse().map_err(invalid_cursor)?),
-            "r" => listing.options.quorum = request::parse_quorum(name, value)?,
+            "r" | request::READ_QUORUM => listing.options.quorum = request::parse_quorum(name, value)?,
             "deadline_ms" => listing.options.timeout_ms = request::number(name, value, u32::MAX)?,
             _ => return Err(request::unknown_parameter(name, "prefix, limit, cursor, r and deadline_ms")),
         }

@@ -26,6 +26,8 @@ mod overview;
 mod cluster_series;
 mod capacity;
 mod plan_warnings;
+#[cfg(test)]
+mod portable_schemas;
 mod topology;
 mod transfers;
 mod repairs;

@@ -3,7 +3,7 @@
 //! Schemas come from the types that handlers send and read. Only tests compile the generator, which keeps it out of the
 //! release build. They check that the file is current, and compare it with the routes and their responses.
 
-use std::slice;
+use std::{mem, slice};
 
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
@@ -17,7 +17,6 @@ use sloop_admin_api::topology::TransferStatus;
 use sloop_wire::limits::MAX_KEY_BYTES;
 use sloop_wire::request::MAX_PAGE_LIMIT;
 
-use super::PUBLIC_PATHS;
 use super::admin::{Health, MerkleSnapshot, NodeInfo};
 use super::batch::BatchGetRequest;
 use super::changes::ChangesResponse;
@@ -29,12 +28,13 @@ use super::node_stats::NodeStats;
 use super::overview::Overview;
 use super::patch::PatchRequest;
 use super::replicas::KeyReplicas;
-use super::request::{VALUE_BYTES, WriteRequest};
+use super::request::{READ_QUORUM, VALUE_BYTES, WriteRequest};
 use super::response::{AbsentResponse, EditResponse, GetResponse, SiblingsResponse, WriteResponse};
 use super::topology::{
     CommitRequest, EmptyRequest, NodeRequest, PlanRequest, PlanResponse, ReplaceRequest, ReplicasRequest,
     WeightRequest, ZoneRequest,
 };
+use super::{PUBLIC_PATHS, portable_schemas};
 use crate::node::BenchRequest;
 
 /// An error status and its description.
@@ -100,7 +100,9 @@ pub(super) fn document() -> Value {
     schemas.extend(requests.take_definitions(true));
     describe_envelopes(&mut schemas);
     schemas.insert("Error".to_owned(), error());
-    json!({
+    schemas.insert("BatchResult".to_owned(), batch_result(&schemas));
+    name_enums(&mut schemas);
+    let mut document = json!({
         "openapi": "3.1.0",
         "info": {
             "title": "sloop",
@@ -112,7 +114,9 @@ pub(super) fn document() -> Value {
         "security": [{"token": []}, {}],
         "paths": paths,
         "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
-    })
+    });
+    portable_schemas::rewrite(&mut document);
+    document
 }
 
 /// Derives separate PUT and DELETE body schemas from the one type that parses both. Only a PUT has a value.
@@ -122,19 +126,22 @@ fn describe_envelopes(schemas: &mut Map<String, Value>) {
     put["properties"]["context"]["minLength"] = 1.into();
     let mut delete = put.clone();
     put["required"] = json!(["valueBase64"]);
-    delete["properties"]["valueBase64"] = json!({"description": "A delete has no value.", "type": "null"});
-
-    // The envelope schema applies only to a body with a `valueBase64` member. Code generators understand
-    // `dependentSchemas`, but not an `anyOf` in which one branch accepts anything.
-    let mut members = Map::new();
-    for (name, member) in put["properties"].as_object().unwrap() {
-        members.insert(name.clone(), json!({"description": member["description"]}));
-    }
-    members["valueBase64"] = put["properties"]["valueBase64"].clone();
-    let description = "An envelope if it has a valueBase64 member. Any other JSON document is stored as is.";
-    let put = json!({"description": description, "properties": members, "dependentSchemas": {"valueBase64": put}});
+    put["description"] = "An envelope. A JSON document without a valueBase64 member is stored as is.".into();
+    delete["properties"].as_object_mut().unwrap().remove("valueBase64");
     schemas.insert("WriteRequest".to_owned(), put);
     schemas.insert("DeleteRequest".to_owned(), delete);
+}
+
+/// Adds the names without which generated code would confuse an enum with another type.
+fn name_enums(schemas: &mut Map<String, Value>) {
+    // In Go, the constants of all enums share one namespace, and `ChangeStep` has some of the same values.
+    let values = schemas["ChangeProgress"]["enum"].as_array().unwrap().iter();
+    let names: Value = values.map(|value| format!("PROGRESS_{}", value.as_str().unwrap().to_uppercase())).collect();
+    schemas["ChangeProgress"]["x-enum-varnames"] = names;
+
+    // In Java, an enum without a name is a string, which would also match a number.
+    let local = mem::replace(&mut schemas["Quorum"]["oneOf"][1], json!({"$ref": "#/components/schemas/LocalQuorum"}));
+    schemas.insert("LocalQuorum".to_owned(), local);
 }
 
 fn error() -> Value {
@@ -173,19 +180,16 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
     let mut hex = parameter("query", "hex", "the key in hexadecimal", &hex);
     hex["required"] = true.into();
 
-    let stale = json!({"oneOf": [
-        {"type": "integer", "minimum": 1, "maximum": u32::MAX - 1},
-        {"type": "string", "enum": ["any"]},
-    ]});
     let after = "the context of an earlier response; the read includes all writes that it covers";
-    let stale = parameter("query", "stale_ms", "the maximum staleness that the read accepts, in milliseconds", &stale);
+    let stale = "the maximum staleness that the read accepts, in milliseconds, or any";
+    let stale = parameter("query", "stale_ms", stale, &matching("^([1-9][0-9]{0,8}|any)$"));
     let read_options = vec![
         stale.clone(),
         parameter("header", "X-Sloop-Context", after, &nonempty),
         parameter("header", "If-None-Match", "ETags: respond with 304 if one of them is current", &string),
         parameter("header", "If-Match", "ETags: respond with 412 unless one of them is current", &string),
     ];
-    let read_parameters = [vec![key.clone()], request_options("r"), read_options].concat();
+    let read_parameters = [vec![key.clone()], request_options(READ_QUORUM), read_options].concat();
     let age = json!({"type": "integer", "minimum": 0, "maximum": u32::MAX, "default": 0});
     let write_options = vec![
         parameter("query", "age_ms", "for a retry, the milliseconds since the first attempt was sent", &age),
@@ -212,7 +216,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
     let patch_parameters = [write_parameters.clone(), patch_options].concat();
     let token = json!({"type": "integer", "format": "int64", "minimum": i64::MIN, "maximum": i64::MAX});
     let powers_of_two: Vec<u32> = (0..=15).map(|exponent| 1 << exponent).collect();
-    let leaves = json!({"type": "integer", "enum": powers_of_two, "default": 1_024});
+    let leaves = json!({"type": "integer", "enum": powers_of_two, "maximum": 1 << 15, "default": 1_024});
     let count = json!({"type": "integer", "minimum": 1, "maximum": u32::MAX});
     let range = [
         parameter("query", "startToken", "the first token; defaults to the start of the ring", &token),
@@ -255,9 +259,9 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
             .response(200, "a page of keys, and the cursor for the next page", &json_of::<ListResponse>(responses))
             .errors(READ),
         Operation::new("post", "/batch/get", "batchGet", "keys", "Read the values of many keys.")
-            .parameters(&[request_options("r"), vec![stale]].concat())
+            .parameters(&[request_options(READ_QUORUM), vec![stale]].concat())
             .required_body(&json_of::<BatchGetRequest>(requests))
-            .response(200, "one result per key, in the order of the request", &batch_results(responses))
+            .response(200, "one result per key, in the order of the request", &batch_results())
             .errors(&[MALFORMED, TOO_SLOW, (413, "the body is too large"), ENCODED, UNAVAILABLE]),
         Operation::new("get", "/changes", "changes", "keys", "List the keys that have changed.")
             .parameters(&changes_parameters())
@@ -266,7 +270,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
             .errors(READ),
         Operation::new("put", "/kv/{key}", "put", "keys", "Write a value.")
             .parameters(&put_parameters)
-            .body(&value)
+            .required_body(&value)
             .response(200, "the value was written", &written)
             .with_headers(200, &["ETag", "X-Sloop-Context", "X-Sloop-Level"])
             .errors(WRITE),
@@ -317,7 +321,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         cluster("/admin/layout", "layout", "List the replicas of all partitions.")
             .response(200, "the preference list of each partition", &json_of::<PartitionMap>(responses))
             .errors(&[MALFORMED, UNAVAILABLE]),
-        cluster("/admin/node", "node", "Show this node's statistics.")
+        cluster("/admin/node", "nodeStats", "Show this node's statistics.")
             .parameters(&since)
             .response(200, "data size, background work and problems", &json_of::<NodeStats>(responses))
             .errors(&[MALFORMED]),
@@ -449,7 +453,7 @@ fn list_parameters() -> Vec<Value> {
         parameter("query", "limit", "maximum number of keys in the response", &limit),
         parameter("query", "cursor", "the next field of the previous page", &cursor),
     ];
-    [&filters[..], &quorum_and_deadline("r")].concat()
+    [&filters[..], &quorum_and_deadline(READ_QUORUM)].concat()
 }
 
 /// Returns the parameters of a request for changes.
@@ -470,29 +474,34 @@ fn changes_parameters() -> Vec<Value> {
 }
 
 /// Returns the content of the response to a batch, which is streamed and so has no type of its own.
-fn batch_results(responses: &mut SchemaGenerator) -> Value {
-    let result = json!({"anyOf": [
-        responses.subschema_for::<GetResponse>(),
-        responses.subschema_for::<AbsentResponse>(),
-        {"$ref": "#/components/schemas/Error"},
-    ]});
+fn batch_results() -> Value {
+    let result = json!({"$ref": "#/components/schemas/BatchResult"});
     let results = json!({"results": {"type": "array", "items": result}});
     let schema = json!({"title": "BatchGetResponse", "type": "object", "required": ["results"], "properties": results});
     json!({"application/json": {"schema": schema}})
 }
 
+/// Returns one type for all bodies of a GET, because generated code cannot tell the branches of an `anyOf` apart.
+fn batch_result(schemas: &Map<String, Value>) -> Value {
+    let bodies = ["Error", "AbsentResponse", "GetResponse"].map(|name| &schemas[name]["properties"]);
+    let properties: Map<_, _> = bodies.iter().flat_map(|body| body.as_object().unwrap().clone()).collect();
+    let description = "The body of a GET. If the key failed, it has error and status instead of found.";
+    json!({"type": "object", "description": description, "properties": properties})
+}
+
 /// Returns the quorum and timeout parameters.
 fn quorum_and_deadline(quorum: &str) -> Vec<Value> {
-    let count = json!({"$ref": "#/components/schemas/Quorum"});
+    let count = json!({"type": "string", "pattern": "^([1-9]|[12][0-9]|3[0-2]|local)$"});
     let quorum = parameter("query", quorum, "replicas to wait for: at most the replication factor, or local", &count);
     [vec![quorum], deadline_parameters()].concat()
 }
 
 fn deadline_parameters() -> Vec<Value> {
-    let time = json!({"type": "integer", "minimum": 1, "maximum": u32::MAX, "default": 5_000});
+    // Generated clients always send a `default`, which would override the header.
+    let time = json!({"type": "integer", "minimum": 1, "maximum": u32::MAX});
     let digits = json!({"type": "string", "pattern": "^[1-9][0-9]{0,8}$"});
     vec![
-        parameter("query", "deadline_ms", "request timeout, in milliseconds", &time),
+        parameter("query", "deadline_ms", "request timeout, in milliseconds; 5000 by default", &time),
         parameter("header", "X-Deadline-Ms", "the same as deadline_ms, which takes precedence", &digits),
     ]
 }

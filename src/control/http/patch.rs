@@ -67,7 +67,7 @@ pub(super) async fn apply(
 
 /// Completes `patch` with the changes, the condition and the operation ID.
 fn parse(patch: Patch, headers: &HeaderMap, body: &[u8]) -> Result<Request> {
-    let json: PatchRequest = request::parse_json_object(if body.is_empty() { b"{}" } else { body }, FORM)?;
+    let json: PatchRequest = request::parse_json_object(request::or_empty_object(body), FORM)?;
     let WriteOptions { mode, operation } =
         request::write_options(&patch.key, headers, json.context.as_deref(), json.op_id.as_deref())?;
     let set = |bytes: Vec<u8>| Value::new(bytes).map(FieldChange::Set).map_err(ServerError::from);

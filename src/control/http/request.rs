@@ -56,6 +56,9 @@ static DEADLINE: HeaderName = HeaderName::from_static("x-deadline-ms");
 /// Parameter that limits how many bytes of each value are returned.
 pub(super) const VALUE_BYTES: &str = "value_bytes";
 
+/// Another name for the parameter `r`, for generated clients: in Go, `r` clashes with the name of a receiver.
+pub(super) const READ_QUORUM: &str = "quorum";
+
 /// Value of the context header that makes a write replace nothing.
 const NO_CONTEXT: &str = "none";
 
@@ -76,7 +79,7 @@ pub(super) struct WriteOptions {
 }
 
 /// The JSON body of a write.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct WriteRequest<'a> {
@@ -161,6 +164,7 @@ pub(super) fn options_among<'a>(
             "age_ms" if is_write => options.age_ms = number(name, value, u32::MAX)?,
             "stale_ms" if value == "any" => options.max_staleness_ms = Some(RequestOptions::ANY_STALENESS),
             "stale_ms" => options.max_staleness_ms = Some(number(name, value, u32::MAX - 1)?),
+            READ_QUORUM if !is_write => options.quorum = parse_quorum(name, value)?,
             _ if name == quorum => options.quorum = parse_quorum(name, value)?,
             _ => {
                 let age = if is_write { "age_ms, " } else { "" };
@@ -380,7 +384,7 @@ pub(super) fn put(key: &Key, headers: &HeaderMap, body: Bytes) -> Result<(Value,
 
 /// Parses the body of a DELETE: empty, or JSON without a value.
 pub(super) fn delete(key: &Key, headers: &HeaderMap, body: &Bytes) -> Result<WriteOptions> {
-    let json = if body.is_empty() { WriteRequest::default() } else { parse_json_object(body, DELETE_FORM)? };
+    let json: WriteRequest<'_> = parse_json_object(or_empty_object(body), DELETE_FORM)?;
     match json.value_base64 {
         Some(_) => Err(ApiError::malformed("a DELETE cannot have valueBase64")),
         None => write_options(key, headers, json.context.as_deref(), json.op_id.as_deref()),
@@ -469,6 +473,11 @@ fn write_mode(headers: &HeaderMap, context: Option<&str>) -> Result<WriteMode> {
         (None, Some(NO_CONTEXT)) => Ok(WriteMode::Sibling),
         (None, Some(base64)) => Ok(WriteMode::Context(decode_base64("context", base64)?.into())),
     }
+}
+
+/// Returns an optional JSON body, or `{}` if it was omitted. Generated clients send an omitted body as `null`.
+pub(super) fn or_empty_object(body: &[u8]) -> &[u8] {
+    if body.is_empty() || body.trim_ascii() == b"null" { b"{}" } else { body }
 }
 
 /// Deserializes a JSON object. Arrays are rejected first, because serde would accept one as the struct's fields in

@@ -183,7 +183,7 @@ impl AuthorizedRequest {
         request::require_empty_query(&self.uri)?;
         let (body, _permit) =
             request::body(&self.headers, body, &self.requester.budget(&self.state.request_memory)).await?;
-        request::arguments(if body.is_empty() { b"{}" } else { &body }, form)
+        request::arguments(request::or_empty_object(&body), form)
     }
 
     /// Returns the ID of a current or former member.

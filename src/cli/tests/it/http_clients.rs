@@ -336,6 +336,10 @@ fn accept_weights_and_form_encoding_are_parsed() {
     node.put("a%20b", "v");
     for (accept, expected) in [
         ("application/octet-stream, */*", RAW.1),
+        ("*/*, application/octet-stream", RAW.1),
+        ("application/octet-stream, application/json", RAW.1),
+        ("application/json, application/octet-stream", "application/json"),
+        ("*/*", "application/json"),
         ("application/json;q=0.1, application/octet-stream;q=0.5", RAW.1),
         ("application/octet-stream;q=0", "application/json"),
         ("application/json, application/octet-stream;q=0.5", "application/json"),

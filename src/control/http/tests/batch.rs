@@ -30,6 +30,8 @@ async fn results_equal_those_of_single_gets() {
     assert!(get_batch(&server, "", &json!({"keys": []})).await.is_empty());
     let listing = server.get("/kv/").await.json();
     assert_eq!(get_batch(&server, "", &listing).await.len(), 4);
+    let catching_up = json!({"keys": ["a"], "caughtUp": false, "waitingFor": ["node-b"]});
+    assert_eq!(get_batch(&server, "", &catching_up).await, expected[..1]);
 }
 
 #[tokio::test]

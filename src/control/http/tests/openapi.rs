@@ -22,19 +22,17 @@ fn resolve<'a>(document: &'a Json, schema: &'a Json) -> &'a Json {
     }
 }
 
-fn each_reference(json: &Json, visit: &mut impl FnMut(&Json)) {
+fn each_object(json: &Json, visit: &mut impl FnMut(&Json)) {
     match json {
         Json::Object(fields) => {
-            if fields.contains_key("$ref") {
-                visit(json);
-            }
+            visit(json);
             for field in fields.values() {
-                each_reference(field, visit);
+                each_object(field, visit);
             }
         }
         Json::Array(items) => {
             for item in items {
-                each_reference(item, visit);
+                each_object(item, visit);
             }
         }
         _ => {}
@@ -44,13 +42,10 @@ fn each_reference(json: &Json, visit: &mut impl FnMut(&Json)) {
 /// Returns why a value violates a schema, if it does. Supports only the parts of JSON Schema that the document uses.
 fn schema_violation(document: &Json, schema: &Json, value: &Json, location: &str) -> Option<String> {
     let schema = resolve(document, schema);
-    if let Some(schemas) = schema["anyOf"].as_array() {
+    if let Some(schemas) = schema["anyOf"].as_array().or(schema["oneOf"].as_array()) {
         let violations: Option<Vec<_>> =
             schemas.iter().map(|schema| schema_violation(document, schema, value, location)).collect();
         return violations.map(|violations| violations.join(", and "));
-    }
-    if let Some(constant) = schema.get("const") {
-        return if value == constant { None } else { Some(format!("{location}: {value} is not {constant}")) };
     }
     let types: Vec<&str> = match &schema["type"] {
         Json::Array(types) => types.iter().filter_map(Json::as_str).collect(),
@@ -141,9 +136,9 @@ async fn document_matches_the_routes() {
 fn document_is_internally_consistent() {
     let document = document();
     let mut used = BTreeSet::new();
-    each_reference(&document, &mut |reference| {
-        resolve(&document, reference);
-        used.insert(reference["$ref"].as_str().unwrap().to_owned());
+    each_object(&document, &mut |object| {
+        resolve(&document, object);
+        used.extend(object["$ref"].as_str().map(str::to_owned));
     });
     for name in document["components"]["schemas"].as_object().unwrap().keys() {
         assert!(used.contains(&format!("#/components/schemas/{name}")), "{name} is unused");
@@ -157,6 +152,53 @@ fn document_is_internally_consistent() {
             assert_eq!(in_path.count(), path.matches('{').count(), "{path} {method}");
         }
     }
+}
+
+/// The `codegen` tier runs the generators. This finds their known problems without them.
+#[test]
+fn document_avoids_what_generators_mistranslate() {
+    let document = document();
+    each_object(&document, &mut |object| {
+        if let Some(format) = object["format"].as_str() {
+            assert!(["int32", "int64", "double", "binary"].contains(&format), "{object}");
+        }
+        if let Some(branches) = object["anyOf"].as_array() {
+            assert_eq!(branches[1..], [json!({"type": "null"})], "use oneOf, or one type: {object}");
+        }
+        if object["in"].is_string() {
+            assert!(object["schema"]["type"].is_string() && object["name"] != "r", "{object}");
+        }
+    });
+    let schemas = document["components"]["schemas"].as_object().unwrap();
+    let mut constants = BTreeSet::new();
+    for schema in schemas.values() {
+        for name in schema["x-enum-varnames"].as_array().or(schema["enum"].as_array()).into_iter().flatten() {
+            assert!(constants.insert(name.as_str().unwrap()), "two enums have the constant {name}, which Go rejects");
+        }
+    }
+}
+
+#[tokio::test]
+async fn null_is_an_omitted_body() {
+    let server = TestServer::with_membership(None, |_| Ok(Box::new(topology::plan()))).await;
+    for (method, path, headers) in [
+        (Method::PATCH, "/kv/k", &[("x-sloop-ttl", "1h")][..]),
+        (Method::DELETE, "/kv/k", &[]),
+        (Method::POST, "/admin/cluster/clear", &[]),
+    ] {
+        assert_eq!(server.send(method, path, headers, "null\n").await.status, StatusCode::OK, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn quorum_is_another_name_for_r() {
+    let server = TestServer::start(None).await;
+    for path in ["/kv/k", "/kv/"] {
+        let rejected = server.get(&format!("{path}?quorum=9")).await;
+        assert_eq!(rejected.json()["asked"], 9, "{path}");
+        assert_eq!(rejected.json(), server.get(&format!("{path}?r=9")).await.json(), "{path}");
+    }
+    server.delete("/kv/k?quorum=1").await.assert_error(StatusCode::BAD_REQUEST, "unknown parameter");
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@ import { createRequire } from 'node:module'
 const require = createRequire('/var/tmp/sloop-browser-tools/')
 const { recommended } = require('@eslint/js').configs
 const globals = require('globals')
+const typescript = require('typescript-eslint')
 
 /** The code that is older than this check. Do not add to the list. */
 const UNCHECKED = [
@@ -24,6 +25,7 @@ const typeChecked = {
 export default [
   { ignores: UNCHECKED },
   recommended,
+  ...typescript.configs.recommended.map(config => ({ ...config, files: ['**/*.{ts,mts,cts}'] })),
   { rules: { eqeqeq: ['error', 'smart'], 'no-var': 'error', 'prefer-const': 'error' } },
   { files: ['src/tools/**/*.{js,mjs,cjs}'], languageOptions: { globals: globals.node } },
   {

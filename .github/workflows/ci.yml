@@ -40,7 +40,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tier: [timing, interop, stress, upgrade, mutants, explore, release, models, arm64, distributions]
+        tier: [timing, interop, codegen, stress, upgrade, mutants, explore, release, models, arm64, distributions]
     steps:
       - uses: actions/checkout@v4
         with:

@@ -1,0 +1,12 @@
+// Performs one write with the retry loop from the manual. The arguments are the operation and the key.
+
+import { countVisit, write } from './retry'
+
+const [operation, key] = process.argv.slice(2)
+const operations: Record<string, () => Promise<unknown>> = {
+  visit: countVisit,
+  put: () => write((node, options) => node.put({ key, writeRequest: { valueBase64: 'aGk=' }, ...options })),
+  patch: () => write((node, options) => node.patch({ key, patchRequest: { add: { n: 1 } }, ...options })),
+}
+
+void operations[operation]()

@@ -61,7 +61,7 @@ final class Main {
     }
 
     private WriteResponse patch(String key, PatchRequest body, String ttl) throws ApiException {
-        return keys.patch(key, null, null, null, null, null, null, null, null, ttl, null, body);
+        return keys.patch(key, null, null, null, null, null, null, null, null, null, null, null, ttl, null, body);
     }
 
     private WriteResponse delete(String key, DeleteRequest body, String ifMatch) throws ApiException {

@@ -116,9 +116,11 @@ mod tests {
     }
 
     #[test]
-    fn without_a_manager_nothing_is_sent() {
-        let notifier = Notifier::new(None, None);
-        notifier.ready();
-        Notifier::new(Some("/nowhere/notify"), None).ready();
+    fn missing_manager_is_ignored() {
+        for path in [None, Some("/nowhere/notify")] {
+            let notifier = Notifier::new(path, None);
+            assert!(notifier.socket.is_none(), "{path:?}");
+            notifier.ready();
+        }
     }
 }

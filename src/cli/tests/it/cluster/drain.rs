@@ -70,7 +70,9 @@ fn ctrl_c_skips_the_drain_period() {
     let builder = NodeBuilder::new().with_wrapper(&LONG_DRAIN);
     let node = builder.start();
     node.signal(Signal::INT);
-    node.wait();
+    let exit = node.wait();
+    assert_eq!(exit.status.code(), Some(0), "{}", exit.stderr);
+    assert!(!exit.stderr.contains("draining: "), "{}", exit.stderr);
 }
 
 /// HAProxy in front of some nodes. Dropping it kills the process.

@@ -6,7 +6,8 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU8, AtomicU64};
 use std::sync::{Arc, OnceLock, PoisonError};
 
 use fjall::{Database, Keyspace};
@@ -19,19 +20,40 @@ use super::{Lsm, LsmError, Tree, files, internals, manifest, tree_options};
 /// The metadata entry that holds the last generation that was complete.
 const COMPLETE_KEY: &[u8] = b"mcomplete";
 
+/// Number of false positives, with no hit between them, after which reads bypass the main block cache.
+const VAIN_READS: u8 = 8;
+
 /// Shared by all handles to a keyspace. It removes the files of a deleted keyspace when the last handle is dropped, so
 /// that reads in progress can finish.
 pub(super) struct Generation {
     pub(super) number: u64,
     /// Number of ingestions since the keyspace was opened.
     pub(super) writes: AtomicU64,
+    /// Rises with each read of a table that lacks the key despite its filter, and halves with each that finds it.
+    false_positives: AtomicU8,
     deleted: OnceLock<Keyspace>,
     pub(super) filters: Arc<KeyspaceFilters>,
 }
 
 impl Generation {
     fn new(number: u64) -> Arc<Generation> {
-        Arc::new(Generation { number, writes: AtomicU64::new(0), deleted: OnceLock::new(), filters: Arc::default() })
+        let (writes, false_positives, deleted, filters) = Default::default();
+        Arc::new(Generation { number, writes, false_positives, deleted, filters })
+    }
+
+    /// Returns whether requests read tables almost only for keys that are not there, as when all their keys are new.
+    /// Those blocks would fill the cache for nothing.
+    pub(super) fn reads_in_vain(&self) -> bool {
+        self.false_positives.load(Relaxed) >= VAIN_READS
+    }
+
+    /// Records the result of a request's read of a table. Concurrent calls may overwrite each other.
+    pub(super) fn record_read(&self, is_found: bool) {
+        let before = self.false_positives.load(Relaxed);
+        let after = if is_found { before / 2 } else { (before + 1).min(2 * VAIN_READS) };
+        if after != before {
+            self.false_positives.store(after, Relaxed);
+        }
     }
 }
 

@@ -327,12 +327,17 @@ impl Tree {
         let hash = BloomBuilder::get_hash(key);
         for filter in filters.tables_of(key) {
             filter.pin();
-            let table = || if is_garbage { self.garbage_handle(filter) } else { Ok(&filter.table) };
+            let is_useless = || is_garbage || self.generation.reads_in_vain();
+            let table = || if is_useless() { self.garbage_handle(filter) } else { Ok(&filter.table) };
             let entry = match filters.may_contain(filter, key, hash) {
                 Some(false) => None,
                 Some(true) => {
                     let next = table()?.range(Slice::from(key)..).next().transpose()?;
-                    next.filter(|entry| *entry.key.user_key == *key)
+                    let entry = next.filter(|entry| *entry.key.user_key == *key);
+                    if !is_garbage {
+                        self.generation.record_read(entry.is_some());
+                    }
+                    entry
                 }
                 None => filter.table.get(key, SeqNo::MAX, hash)?,
             };

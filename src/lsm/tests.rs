@@ -340,3 +340,17 @@ fn garbage_collection_leaves_the_block_cache_alone() {
     assert!(cache.size() > cached_bytes && !listed.is_empty());
     assert_eq!(listed, tree.data.range(range).map(|entry| entry.into_inner().unwrap()).collect::<Vec<_>>());
 }
+
+#[test]
+fn false_positives_do_not_fill_the_block_cache() {
+    use fjall::AbstractTree;
+
+    let (_dir, lsm) = new_lsm();
+    lsm.write_flush(&flush_at((0..1_000).map(|n| (nth_key(n), Some(with_value(&[1; 500])))))).unwrap();
+    let tree = only_tree(&lsm);
+    let cached_after = |keys: std::ops::Range<_>| {
+        assert!(keys.into_iter().all(|n| tree.get(&nth_key(n), LoadMode::Head).unwrap().is_none()));
+        tree.data.tree.tree_config().cache.size()
+    };
+    assert_eq!(cached_after(1_000..50_000), cached_after(50_000..100_000));
+}

@@ -61,7 +61,6 @@ class Procedures(unittest.TestCase):
         original = self.connect(REDIS_PORT)
         for i in range(100):
             original.set(f"string{i}", bytes(range(256)) * i)
-            # Redis writes a hash with more than 64 fields as several commands.
             original.hset(f"hash{i}", mapping={field: i for field in range(i + 1)})
             original.zadd(f"zset{i}", {bytes([255, member]): (member - 50) / 7 for member in range(i + 1)})
         original.zadd("extremes", {"a": "-inf", "b": 5e-324, "c": 1_800_000_000_000_001, "d": 1e308, "e": "inf"})
@@ -70,9 +69,8 @@ class Procedures(unittest.TestCase):
         self.connect(REDIS_PORT, db=3).set("other", "database")
         expected = contents(original)
 
-        # Only the addresses, the password and the directory differ from the manual. The last -p takes precedence.
-        move_in = snippet("Moving data", "sh").replace("redis-cli", f"redis-cli -h {HOST} -p {REDIS_PORT}")
-        self.assertIn("errors: 0,", self.output("sh", "-ec", move_in.replace("/var/lib/redis", self.directory)))
+        self.env |= {"SLOOP_TOKEN": self.cluster.token, "SLOOP_ADDR": f"{HOST}:{Cluster.PORTS[0]}"}
+        self.output(self.cluster.binary, "import", f"redis://{HOST}:{REDIS_PORT}")
         self.assertEqual(contents(self.connect(SLOOP_PORT)), expected)
         self.assertEqual(contents(self.connect(SLOOP_PORT, db=3)), {b"other": (b"database", -1)})
 

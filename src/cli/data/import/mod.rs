@@ -62,7 +62,7 @@ pub(crate) struct Import {
     /// only compare the cluster with the source, and exit with 1 if they differ
     #[argh(switch)]
     verify: bool,
-    /// also delete the keys of the imported Redis databases that the source does not have
+    /// also delete all other keys of the imported Redis databases, including earlier copies of unsupported keys
     #[argh(switch)]
     prune: bool,
     /// leave out the keys that sloop cannot hold, instead of failing
@@ -119,6 +119,9 @@ impl Import {
         let opened = if self.is_url() { self.open_server()? } else { self.open_records()? };
         if self.dry_run {
             let Findings { keys, expired, unsupported, .. } = block_on(self.check(&opened.source))?;
+            if self.prune {
+                print_stderr("sloop: note: --verify names the keys that --prune would delete, as \"extra\"");
+            }
             let counts = [("expired", expired), ("unsupported", unsupported)];
             return Ok(self.summary(keys, "can be imported", &counts));
         }
@@ -153,10 +156,6 @@ impl Import {
         let session = server.connect()?;
         if self.prune && session.is_shard {
             return Err(CliError::usage("--prune would delete the keys of the other shards of this Redis Cluster"));
-        }
-        if self.prune && session.is_empty {
-            return Err(CliError::failure("the source has no keys at all, so --prune would delete every Redis key")
-                .with_hint("Check the URL. To empty a database, use `sloop del --prefix`"));
         }
         if session.is_shard {
             print_stderr("sloop: note: this is one shard of a Redis Cluster: repeat the command for each primary");
@@ -225,6 +224,11 @@ impl Import {
         if self.prune
             && let Some(scope) = scope
         {
+            // The URL may name the wrong database, or the server may have lost its data since the first pass.
+            if findings.keys == 0 {
+                let error = CliError::failure("the source has no keys to import, so --prune would delete them all");
+                return Err(error.with_hint("Check the URL. To empty a database, use `sloop del --prefix`"));
+            }
             let pruned = loader.prune(scope.prefix(), |key| !scope.is_extra(key, &findings)).await;
             pruned.map_err(|error| error.with_hint(hint))?;
         }

@@ -40,8 +40,6 @@ pub(super) struct Session {
     selected: i64,
     /// The databases to import, including empty ones.
     pub(super) databases: Vec<i64>,
-    /// Whether the server has no keys in any database.
-    pub(super) is_empty: bool,
     /// Whether it is one shard of a Redis Cluster.
     pub(super) is_shard: bool,
     pub(super) has_field_ttls: bool,
@@ -80,7 +78,14 @@ impl Server {
     }
 
     pub(super) fn connect(&self) -> Result<Session, CliError> {
-        self.try_connect().map_err(|error| self.error(&error))
+        self.try_connect().map_err(|error| {
+            let failure = self.error(&error);
+            if error.is_timeout() || (error.is_connection_dropped() && !error.is_connection_refusal()) {
+                failure.with_hint("If it uses TLS, the URL must begin with rediss://, and otherwise with redis://")
+            } else {
+                failure
+            }
+        })
     }
 
     fn try_connect(&self) -> RedisResult<Session> {
@@ -88,6 +93,10 @@ impl Server {
         connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
         connection.set_write_timeout(Some(REPLY_TIMEOUT))?;
         let info: String = cmd("INFO").query(&mut connection)?;
+        if info.lines().any(|line| line == "master_link_status:down") {
+            let reason = "it is a replica that has lost its primary, so it may lack keys: import the primary";
+            return Err((ErrorKind::Client, reason).into());
+        }
         // The lines of the databases look like `db0:keys=9,expires=2,avg_ttl=0,subexpiry=1`.
         let used: Vec<(i64, &str)> = Vec::from_iter(info.lines().filter_map(|line| {
             let (number, counts) = line.strip_prefix("db")?.split_once(':')?;
@@ -102,7 +111,6 @@ impl Server {
             connection,
             selected: self.client.get_connection_info().redis_settings().db(),
             databases: Vec::from_iter(self.named),
-            is_empty: used.is_empty(),
             is_shard: info.lines().any(|line| line == "cluster_enabled:1"),
             has_field_ttls: counts
                 .any(|(name, count)| ["subexpiry", "keys_with_volatile_items"].contains(&name) && count != "0"),
@@ -139,8 +147,6 @@ impl Server {
             failure("it needs a client certificate: give --source-cert and --source-key")
         } else if text.contains("ProtocolVersion") {
             failure("it does not support TLS 1.3")
-        } else if error.is_timeout() || (error.is_connection_dropped() && !error.is_connection_refusal()) {
-            failure(&text).with_hint("If it uses TLS, the URL must begin with rediss://, and otherwise with redis://")
         } else {
             failure(&text)
         }

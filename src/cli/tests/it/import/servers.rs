@@ -91,8 +91,16 @@ fn cut_over_copies_verifies_and_prunes() {
     // The order of a hash is no difference.
     run(&mut source, "HDEL full 0; HSET full 0 0");
     target.import(&url, "--verify").ok();
+    let keys = target.keys();
+    run(&mut source, "FLUSHDB; SELECT 3; SET a 1");
+    target.import(&format!("{url}/0"), "--prune").expect_error(5, "no keys to import");
     run(&mut source, "FLUSHALL");
-    target.import(&url, "--prune").expect_error(5, "no keys at all");
+    target.import(&url, "--prune").expect_error(5, "no keys to import");
+    assert_eq!(target.keys(), keys);
+
+    let gone = private_address();
+    run(&mut source, &format!("SET a 1; REPLICAOF {} {}", gone.ip(), gone.port()));
+    target.import(&url, "--prune").expect_error(5, "lost its primary");
 }
 
 #[test]

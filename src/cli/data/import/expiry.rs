@@ -1,14 +1,24 @@
 //! Parses the attribute that `--expires-from` names: a Unix time, or a date as programs and spreadsheets write it.
 
+use std::ops::Range;
 use std::time::UNIX_EPOCH;
 
 use sloop_client::WallTime;
 
-/// Smaller numbers are durations or the day numbers of a spreadsheet. As seconds, this is in 1973.
-const MIN_SECONDS: u64 = 100_000_000;
+/// Smaller numbers are durations or the day numbers of a spreadsheet. As seconds, this is the start of 2000.
+const MIN_SECONDS: u64 = 946_684_800;
 
-/// From here on, a number counts milliseconds. As seconds, it would be after the year 5000.
-const MIN_MILLIS: u64 = 1_000 * MIN_SECONDS;
+/// From here on, a number counts milliseconds. As seconds, it would be after the year 9999.
+const MIN_MILLIS: u64 = 1_000_000_000_000;
+
+/// How databases and people say that there is no expiry.
+const NEVER: [&str; 5] = ["", "never", "infinity", "null", "\\N"];
+
+/// The last day of the year 9999 in any time zone, which says the same.
+const END_OF_TIME_MILLIS: Range<u64> = 253_402_128_000_000..253_402_387_200_000;
+
+/// POSIX puts later years of two digits into the last century.
+const MAX_SHORT_YEAR: u64 = 68;
 
 const MONTHS: [&str; 12] = [
     "january",
@@ -29,6 +39,8 @@ const WEEKDAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "frid
 const NOT_A_TIME: &str = "is not a time: use Unix seconds, a date such as 2027-03-04 or 2027-03-04 15:30+01:00, or \
                           nothing for a key that never expires";
 
+pub(super) const AMBIGUOUS: &str = "may begin with the day or the month: add --dates day-first or --dates month-first";
+
 /// How to read a date such as 03/04/2027.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DateOrder {
@@ -36,8 +48,27 @@ pub(super) enum DateOrder {
     MonthFirst,
 }
 
-/// Parses a time, which is in UTC unless it has an offset. The error completes a sentence that starts with the text.
-pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<WallTime, &'static str> {
+/// Parses a time, which is in UTC unless it has an offset. Returns `None` for a key that never expires. The error
+/// completes a sentence that starts with the text.
+pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<Option<WallTime>, &'static str> {
+    let is_all_nines = text.len() >= "9999999999".len() && text.bytes().all(|byte| byte == b'9');
+    if is_all_nines || NEVER.iter().any(|never| text.eq_ignore_ascii_case(never)) {
+        return Ok(None);
+    }
+    let time = parse_time(text, order)?;
+    Ok((!END_OF_TIME_MILLIS.contains(&time.0)).then_some(time))
+}
+
+/// Returns the order that a date such as 14/03/2027 proves. Dates with dots follow a convention of their own.
+pub(super) fn proven_order(text: &str) -> Option<DateOrder> {
+    match [None, Some(DateOrder::DayFirst), Some(DateOrder::MonthFirst)].map(|order| parse(text, order).is_ok()) {
+        [true, true, false] if !text.contains('.') => Some(DateOrder::DayFirst),
+        [true, false, true] => Some(DateOrder::MonthFirst),
+        _ => None,
+    }
+}
+
+fn parse_time(text: &str, order: Option<DateOrder>) -> Result<WallTime, &'static str> {
     let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, "0"));
     match (number(whole), millis(fraction)) {
         (Some(time @ MIN_MILLIS..), Some(_)) if time < 1_000 * MIN_MILLIS => Ok(WallTime(time)),
@@ -117,15 +148,20 @@ fn calendar_date(words: &[&str], has_dots: bool, order: Option<DateOrder>) -> Re
                     (month, day, Some(DateOrder::MonthFirst)) => (month, day),
                     (day, month, _) if order.is_some() || has_dots || day > 12 || day == month => (month, day),
                     (month, day @ 13.., _) => (month, day),
-                    _ => {
-                        return Err(
-                            "may begin with the day or the month: add --dates day-first or --dates month-first",
-                        );
-                    }
+                    _ => return Err(AMBIGUOUS),
                 },
             };
             Ok([digits(year)?, month, day])
         }
+        // Spreadsheets save a year as they show it. Some write it first, so the text or the user must rule that out.
+        [first, second, year]
+            if year.len() == 2
+                && number(year).is_some_and(|year| year <= MAX_SHORT_YEAR)
+                && (order.is_some() || has_dots || number(first).and(number(second)).is_none_or(|it| it > 12)) =>
+        {
+            calendar_date(&[first, second, &format!("20{year}")], has_dots, order)
+        }
+        [_, _, year] if number(year).is_some_and(|year| year <= MAX_SHORT_YEAR) && order.is_none() => Err(AMBIGUOUS),
         [_, _, year] if digits(year).is_ok() => Err("has no year of four digits: write it like 2027-03-04"),
         _ => Err(NOT_A_TIME),
     }

@@ -2,8 +2,10 @@
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use bytes::Bytes;
+use serde::de::IgnoredAny;
 use sloop_client::{Key, WallTime};
 
 use super::expiry::{self, DateOrder};
@@ -32,6 +34,8 @@ pub(super) struct Records {
     key: Template,
     expires_from: Option<String>,
     date_order: Option<DateOrder>,
+    /// The order of the other dates, which is looked for at the first ambiguous one.
+    proven_order: OnceLock<Option<DateOrder>>,
 }
 
 impl Records {
@@ -54,7 +58,7 @@ impl Records {
         } else {
             (path.to_owned(), Format::Csv(Header::find(path, &key)?))
         };
-        Ok(Records { path, format, key, expires_from, date_order })
+        Ok(Records { path, format, key, expires_from, date_order, proven_order: OnceLock::new() })
     }
 
     pub(super) fn read(&self, pass: Pass, visit: Visit) -> Result<(), CliError> {
@@ -105,9 +109,19 @@ impl Records {
                 ));
             };
             let value = attributes[index].1.as_deref().unwrap_or_default();
+            let is_csv = matches!(self.format, Format::Csv(_));
             // A spreadsheet does not show the spaces around a cell.
-            let value = if matches!(self.format, Format::Csv(_)) { value.trim_ascii() } else { value };
-            if value.is_empty() { Err(format!("{name:?} is empty, but --key needs it")) } else { Ok(value) }
+            let value = if is_csv { value.trim_ascii() } else { value };
+            let shown = || quote(&String::from_utf8_lossy(value));
+            if value.is_empty() {
+                Err(format!("{name:?} is empty, but --key needs it"))
+            } else if is_csv && is_rounded(value) {
+                Err(format!("{name:?} is {}, so a spreadsheet has rounded it: format the column as text", shown()))
+            } else if !is_csv && value.starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(value).is_ok() {
+                Err(format!("{name:?} is the object {}, but --key needs a string or a number", shown()))
+            } else {
+                Ok(value)
+            }
         })
     }
 
@@ -115,10 +129,32 @@ impl Records {
         let text = value.map(|value| String::from_utf8_lossy(value)).unwrap_or_default();
         let text = text.trim();
         let is_ignored = |seconds: f64| seconds < now().0 as f64 / 1_000.0 - MAX_DYNAMODB_TTL_AGE_SECONDS;
-        if text.is_empty() || (matches!(self.format, Format::DynamoDb) && text.parse().is_ok_and(is_ignored)) {
+        if matches!(self.format, Format::DynamoDb) && text.parse().is_ok_and(is_ignored) {
             return Ok(None);
         }
-        expiry::parse(text, self.date_order).map(Some).map_err(|reason| format!("the expiry {} {reason}", quote(text)))
+        let parsed = match expiry::parse(text, self.date_order) {
+            Err(expiry::AMBIGUOUS) => expiry::parse(text, *self.proven_order.get_or_init(|| self.find_date_order())),
+            parsed => parsed,
+        };
+        parsed.map_err(|reason| format!("the expiry {} {reason}", quote(text)))
+    }
+
+    /// Reads the source again, and returns the order of its dates if some prove it and none contradicts it.
+    fn find_date_order(&self) -> Option<DateOrder> {
+        let attribute = self.expires_from.as_ref()?;
+        let mut orders = vec![];
+        self.for_each(&mut |_, attributes| {
+            if let Ok(Some(index)) = find(names(&attributes), attribute)
+                && let Some(value) = &attributes[index].1
+                && let Some(order) = expiry::proven_order(String::from_utf8_lossy(value).trim())
+                && !orders.contains(&order)
+            {
+                orders.push(order);
+            }
+            Ok(())
+        })
+        .ok()?;
+        if let [order] = orders[..] { Some(order) } else { None }
     }
 
     /// Reads the source again to find the first record with this key, because only hashes are remembered.
@@ -136,6 +172,12 @@ impl Records {
 
 fn names(attributes: &Attributes) -> impl Iterator<Item = &str> + Clone {
     attributes.iter().map(|(name, _)| &**name)
+}
+
+/// Returns whether a cell looks like `4.00638E+12`, which is how spreadsheets save a long number.
+fn is_rounded(cell: &[u8]) -> bool {
+    matches!(cell, [b'1'..=b'9', b'.' | b',', places @ .., b'E', b'+', b'1'..=b'9', b'0'..=b'9']
+        if places.iter().all(u8::is_ascii_digit))
 }
 
 fn show(key: &[u8]) -> String {

@@ -1,6 +1,7 @@
 //! Reads a table in CSV, as spreadsheets and people save it.
 
 use std::io::Read;
+use std::mem;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ const MAX_HEADER_LINE: usize = 100;
 const MAX_HEAD_BYTES: u64 = 1024 * 1024;
 
 /// What spreadsheets and reports call the row below a table.
-const TOTALS: [&str; 4] = ["total", "totals", "grand total", "sum"];
+const TOTALS: [&str; 10] =
+    ["total", "totals", "grand total", "subtotal", "sum", "summe", "gesamt", "gesamtergebnis", "totaal", "totale"];
 
 /// A row that may be the header.
 pub(super) struct Header {
@@ -30,30 +32,39 @@ pub(super) struct Header {
 }
 
 impl Header {
-    /// Returns the first row that has all columns of the key, with the delimiter that gives it the most cells.
+    /// Returns the first row that has all columns of the key, with the delimiter that gives it the most cells. A row
+    /// with one name may be a title, so it is the last resort. A row with a number that continues a table is a record.
     pub(super) fn find(file: &Path, key: &Template) -> Result<Header, CliError> {
         let mut head = vec![];
         record::open(file)?.take(MAX_HEAD_BYTES).read_to_end(&mut head).map_err(CliError::for_path(file))?;
         let is_line_start =
             |at: &usize| matches!(head[..*at], [] | [.., b'\n']) || (head[at - 1] == b'\r' && head[*at] != b'\n');
-        let mut widest: Option<Header> = None;
-        for (line, offset) in (1..).zip((0..head.len()).filter(is_line_start).take(MAX_HEADER_LINE)) {
+        let (mut found, mut widest, mut width_above) = (None, None::<Header>, 0);
+        'lines: for (line, offset) in (1..).zip((0..head.len()).filter(is_line_start).take(MAX_HEADER_LINE)) {
             let mut readings =
                 Vec::from_iter(DELIMITERS.iter().filter_map(|it| Header::parse(&head, offset, line, *it)));
             readings.sort_by_key(|header| std::cmp::Reverse(header.names.len()));
+            let above = mem::replace(&mut width_above, readings.iter().map(Header::width).max().unwrap_or(0));
             for header in readings {
-                if header.missing(key).is_none() {
-                    if !head[..offset].trim_ascii().is_empty() {
-                        print_stderr(&format!(
-                            "sloop: note: the header is in line {line}, so the lines above it are ignored"
-                        ));
+                let is_record = above >= header.width() && header.named().any(|name| name.parse::<u64>().is_ok());
+                if is_record || header.missing(key).is_some() {
+                    if header.width() > widest.as_ref().map_or(0, Header::width) {
+                        widest = Some(header);
                     }
-                    return Ok(header);
-                }
-                if header.named().count() > widest.as_ref().map_or(0, |widest| widest.named().count()) {
-                    widest = Some(header);
+                } else if header.width() > 1 {
+                    found = Some(header);
+                    break 'lines;
+                } else if found.is_none() {
+                    found = Some(header);
                 }
             }
+        }
+        if let Some(header) = found {
+            if !head[..header.offset as usize].trim_ascii().is_empty() {
+                let line = header.line;
+                print_stderr(&format!("sloop: note: the header is in line {line}, so the lines above it are ignored"));
+            }
+            return Ok(header);
         }
         let Some(header) = widest else { return Err(CliError::for_path(file)("the file is empty, or is not a table")) };
         let place = Place { file, line: header.line };
@@ -79,26 +90,36 @@ impl Header {
         self.names.iter().map(|name| &**name).filter(|name| !name.is_empty())
     }
 
+    fn width(&self) -> usize {
+        self.named().count()
+    }
+
     /// Returns a column of the key that this row lacks.
     fn missing<'a>(&self, key: &'a Template) -> Option<&'a str> {
         key.names().find(|wanted| !self.named().any(|name| is_same_name(name, wanted)))
     }
 
-    /// Visits the rows below this header, except empty ones and repetitions of the header.
+    /// Visits the rows below this header, except empty ones, repetitions of the header and psql's row count.
     pub(super) fn read(&self, file: &Path, visit: VisitRecord) -> Result<(), CliError> {
         check_distinct(self.named()).map_err(|reason| Place { file, line: self.line }.error(reason))?;
         let mut input = record::open(file)?;
         std::io::copy(&mut input.by_ref().take(self.offset), &mut std::io::sink()).map_err(CliError::for_path(file))?;
         let mut rows = Rows::new(input, self.separator, self.line);
-        let mut totals = None;
+        let (mut totals, mut count) = (None, 0_u64);
         while rows.advance().map_err(|error| Place { file, line: rows.line }.error(error))? {
             let place = Place { file, line: rows.line };
             let cells: Result<Vec<&str>, _> = rows.cells.iter().map(str::from_utf8).collect();
             let cells = cells.map_err(|_| place.error(NOT_UTF8))?;
             let trimmed = || cells.iter().map(|cell| cell.trim_start_matches('\u{feff}').trim());
-            if trimmed().all(str::is_empty) || trimmed().eq(self.names.iter().map(|name| &**name)) {
+            // In concatenated files, a byte order mark hides the quote that starts the header.
+            let is_header = trimmed().map(unquoted).eq(self.names.iter().map(|name| unquoted(name)));
+            if is_header || trimmed().all(str::is_empty) || row_count(&cells) == Some(count) {
                 continue;
             }
+            if count == 0 && is_rule(&cells) {
+                return Err(place.error("this table is drawn for reading: save it as CSV, as with `psql --csv`"));
+            }
+            count += 1;
             totals = is_totals(trimmed()).then_some(place);
             visit(place, self.attributes(&cells).map_err(|reason| place.error(reason))?)?;
         }
@@ -131,6 +152,23 @@ impl Header {
         }
         Ok(attributes)
     }
+}
+
+fn unquoted(cell: &str) -> &str {
+    cell.trim_matches('"')
+}
+
+/// Parses a row such as `(3 rows)`.
+fn row_count(cells: &[&str]) -> Option<u64> {
+    let [cell] = cells else { return None };
+    let (count, rest) = cell.strip_prefix('(')?.split_once(' ')?;
+    if matches!(rest, "row)" | "rows)") { count.parse().ok() } else { None }
+}
+
+/// Returns whether a row is the line that psql, sqlcmd and Markdown draw below a header.
+fn is_rule(cells: &[&str]) -> bool {
+    let text = cells.concat();
+    text.contains("--") && text.chars().all(|c| "-+: ".contains(c))
 }
 
 /// Returns whether a row consists of a label such as "Total", and numbers.

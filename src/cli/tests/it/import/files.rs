@@ -30,6 +30,10 @@ fn table_as_people_save_it_imports_like_a_clean_one() {
         semicolons.replace(';', "; "),
         semicolons.replace('\n', ";\n"),
         format!("sep=;\n{semicolons}"),
+        format!("SKU\n{semicolons}"),
+        format!("SKU,,\n{CLEAN}"),
+        format!("{CLEAN}(2 rows)\n"),
+        CLEAN.replace("008", "\u{feff}\"sku\",\"name\",\"price\"\n008"),
         format!("\u{feff}{}", CLEAN.replace('\n', "\r\n")),
         CLEAN.replace('\n', "\r"),
         CLEAN.trim_end().to_owned(),
@@ -51,17 +55,27 @@ fn table_as_people_save_it_imports_like_a_clean_one() {
 }
 
 #[test]
+fn table_may_have_one_column_or_numbers_as_names() {
+    let target = Target::start();
+    target.import(&target.file("a.csv", "Products\nsku\n007\n(1 row)\n"), "--key {sku}").ok();
+    target.import(&target.file("a.csv", "Sales,,\nsku,2026,2027\n008,1,2\n"), "--key {sku}").ok();
+    assert_eq!(target.keys(), ["007", "008"]);
+    assert_eq!(target.get("008")["fields"], json!({"sku": "008", "2026": "1", "2027": "2"}));
+}
+
+#[test]
 fn cells_and_names_keep_their_text() {
     let target = Target::start();
-    let file = target.file("a.csv", "Item No,Note,b\r\n 7 , two ,\"a\r\nb\"\r\n");
+    let file = target.file("a.csv", "Item No,Note,6\"\r\n 7 , two ,\"a\r\nb\"\r\n");
     target.import(&file, "--key {{t}}:{item_no}").ok();
-    assert_eq!(target.get("%7Bt%7D:7")["fields"], json!({"Item No": " 7 ", "Note": " two ", "b": "a\r\nb"}));
+    assert_eq!(target.get("%7Bt%7D:7")["fields"], json!({"Item No": " 7 ", "Note": " two ", "6\"": "a\r\nb"}));
+    assert_eq!(target.keys().len(), 1);
 }
 
 #[test]
 fn malformed_file_is_rejected_with_line_and_cause() {
     let target = Target::start();
-    let cases: [(&str, &[u8], &[&str]); 23] = [
+    let cases: [(&str, &[u8], &[&str]); 30] = [
         ("a.csv", b"id,v\r\n\r\n1,\"a\r\nb\"\r\n2,c\r\n1,d\r\n", &["a.csv, line 6: the key \"k:1\"", "a.csv, line 3"]),
         ("a.csv", b"Prices\nsku;price\n1;2\n", &["line 2", "\"id\"", "\"sku\", \"price\""]),
         ("a.csv", b"id,v\r1,a\r,b\r", &["line 3", "\"id\" is empty"]),
@@ -75,6 +89,13 @@ fn malformed_file_is_rejected_with_line_and_cause() {
         ("a.csv", b"ID,Id\n1,2\n", &["could mean \"ID\" or \"Id\""]),
         ("a.csv", b",id\n0,1\n", &["line 2", "column 1 has a value, but no name"]),
         ("a.csv", b"id,v\n1,2\nTotal,2\n\n", &["line 3", "totals"]),
+        ("a.csv", b"id;v\n1;2,50\nSumme;2,50\n", &["line 3", "totals"]),
+        ("a.csv", b"no,kind\n1,ID\n2,passport\n", &["line 1", "the columns are \"no\", \"kind\""]),
+        ("a.csv", b"| id | v |\n|----|---|\n| 1  | a |\n", &["line 2", "save it as CSV"]),
+        ("a.csv", b" id | v \n----+---\n  1 | a\n(1 row)\n", &["line 2", "psql --csv"]),
+        ("a.csv", b"id,v\n1,a\n(2 rows)\n", &["line 3", "1 cells"]),
+        ("a.csv", b"id;v\n4,00638E+12;a\n", &["line 2", "rounded"]),
+        ("a.jsonl", b"{\"id\":{\"S\":\"a\"}}\n", &["line 1", "\"id\" is the object"]),
         ("a.csv", b"", &["a.csv: the file is empty"]),
         ("a.jsonl", b"\n", &["a.jsonl: the file is empty"]),
         ("a.jsonl", b"{\"id\":1}\n\n{\"id\": 3, \"sta", &["a.jsonl, line 3", "truncated"]),
@@ -124,6 +145,27 @@ fn expiry_has_the_usual_spellings() {
 }
 
 #[test]
+fn short_years_and_placeholders_are_understood() {
+    let target = Target::start();
+    let import = |text: &str, options: &str| {
+        let file = target.file("a.csv", format!("id;ttl\n1;{text}\n"));
+        target.import(&file, &format!("--key {{id}} --expires-from ttl {options}")).ok();
+        let found = target.get("1");
+        assert_eq!(found["fields"]["ttl"], text);
+        found["fieldsExpireAtMillis"].as_u64()
+    };
+    let expected = import("2067-03-14", "");
+    assert!(expected.is_some());
+    for text in ["14.03.67", "14-Mar-67", "Mar 14, 67", "3/14/67", "03/14/67 12:00 AM"] {
+        assert_eq!(import(text, ""), expected, "{text}");
+    }
+    assert_eq!(import("14/03/67", "--dates day-first"), expected);
+    for text in ["NULL", "\\N", "infinity", "Never", "9999-12-31", "253402300799", "253402300799999", "9999999999"] {
+        assert_eq!(import(text, ""), None, "{text}");
+    }
+}
+
+#[test]
 fn ambiguous_expiry_is_not_guessed() {
     let target = Target::start();
     let file = |text: &str| target.file("a.csv", format!("id;ttl\n1;\n2;{text}\n"));
@@ -131,7 +173,9 @@ fn ambiguous_expiry_is_not_guessed() {
     for (text, cause) in [
         ("03/04/2077", "--dates day-first"),
         ("3/14/77", "four digits"),
+        ("27/03/04", "--dates day-first"),
         ("3600", "duration"),
+        ("604800000", "duration"),
         ("0", "never expires"),
         ("3.38E+09", "is not a time"),
         ("3382041600000000", "too large"),
@@ -145,6 +189,23 @@ fn ambiguous_expiry_is_not_guessed() {
     for (text, order) in [("04/03/2077", "day-first"), ("03/04/2077", "month-first")] {
         target.import(&file(text), &format!("{options} --dates {order}")).ok();
         assert_eq!(target.get("2")["fieldsExpireAtMillis"], 1_000 * LATER);
+    }
+}
+
+#[test]
+fn other_dates_settle_the_order_if_they_agree() {
+    let target = Target::start();
+    let file = |dates: &str| {
+        let rows: String = dates.split(' ').enumerate().map(|(i, date)| format!("{i},{date}\n")).collect();
+        target.file("a.csv", format!("id,ttl\n{rows}"))
+    };
+    let options = "--key {id} --expires-from ttl";
+    for dates in ["04/03/2077 14/03/2077 03/14/2077", "04/03/2077 14.03.2077 2077-03-14 05/05/2077"] {
+        target.assert_rejected(&file(dates), options, &["line 2", "--dates day-first"]);
+    }
+    for dates in ["04/03/2077 14/03/2077", "3/4/2077 3/14/2077"] {
+        target.import(&file(dates), options).ok();
+        assert_eq!(target.get("0")["fieldsExpireAtMillis"], 1_000 * LATER, "{dates}");
     }
 }
 
@@ -176,7 +237,7 @@ fn first_pass_names_exactly_the_keys_beyond_a_limit() {
         wide("=f", 1_025),
         json!({"id": "g".repeat(1_041)}).to_string(),
         json!({"id": "h", "": 1}).to_string(),
-        json!({"id": "i", "ttl": "9999-12-31"}).to_string(),
+        json!({"id": "i", "ttl": "2999-12-31"}).to_string(),
     ];
     let (file, options) = (target.file("a.jsonl", lines.join("\n")), "--key {id} --expires-from ttl");
     let named = ["line 4", "line 5", "line 6", "line 7", "line 8", "line 9", "cannot hold 6 of the keys"];

@@ -35,6 +35,14 @@ pub(super) fn parse<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> R
         ["__complete", ref words @ ..] => help::completions::<T>(words),
         ["__man", "sloop.1"] => man::commands_page::<T>(),
         ["__man", "sloop.toml.5"] => man::settings_page(),
+        ["cluster" | "wait", ..] if words.iter().take_while(|word| **word != "--").any(|word| *word == "--addr") => {
+            return Err(format!(
+                "`sloop {}` uses a node's HTTP API, so it takes --http or SLOOP_HTTP_ADDR instead of --addr. That is \
+                 usually the next port: for --addr 127.0.0.1:7600, pass --http 127.0.0.1:7601",
+                words[0]
+            )
+            .into());
+        }
         ["add", ..] => return T::from_args(&["sloop"], &escape_negative_number(words)),
         ["backup", ..] => return T::from_args(&["sloop"], &escape_dash(resolve_command::<T>(words)?)),
         ["import", ..] => return T::from_args(&["sloop"], &words).map_err(|exit| hide_urls(exit, &words)),
@@ -237,6 +245,9 @@ mod tests {
             ("watch a", "did you mean `sloop changes --follow`?"),
             ("frobnicate", "`sloop --help` lists the commands"),
             ("--addr a:1 get a", "options follow the command"),
+            ("cluster status --addr a:1", "`sloop cluster` uses a node's HTTP API, so it takes --http"),
+            ("cluster --addr=a:1 status", "instead of --addr"),
+            ("wait --for ready --addr a:1", "`sloop wait` uses a node's HTTP API"),
             ("backup", "a command is missing"),
         ] {
             let exit = exit_of(line);

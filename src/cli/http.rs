@@ -129,7 +129,10 @@ impl AdminClient {
     fn unreachable(&self, error: &RequestError) -> CliError {
         let url = self.url();
         tls_error(&url, error).unwrap_or_else(|| {
-            CliError::failure(format!("no response from {url}: {error}. Pass the HTTP address of a node with --http"))
+            CliError::failure(format!(
+                "no response from {url}: {error}. Pass the HTTP address of a node with --http, which is usually one \
+                 port above its --addr"
+            ))
         })
     }
 

@@ -86,7 +86,7 @@ pub(super) struct ClientArgs {
 /// Options of commands that use the admin API.
 #[derive(FromArgs, Clone, Debug)]
 pub(super) struct AdminArgs {
-    /// HTTP address of a node (default: $SLOOP_HTTP_ADDR, or 127.0.0.1:7601)
+    /// HTTP address of a node, usually one port above its client port (default: $SLOOP_HTTP_ADDR, or 127.0.0.1:7601)
     #[argh(option)]
     http: Option<String>,
     /// authentication token (default: $SLOOP_TOKEN, or read from $SLOOP_TOKEN_FILE)

@@ -328,6 +328,7 @@ async fn start(
         admin_commands: orders,
         tunables: reload.tunables.subscribe(),
         memory: config.memory,
+        keeps_change_log: node.change_log().is_some(),
         snapshot: members,
         time_series: history,
         experiments: config.experiments.then(experiment_launcher),

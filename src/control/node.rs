@@ -61,6 +61,8 @@ pub struct NodeContext {
     pub tunables: watch::Receiver<Tunables>,
     /// The `memory` setting, in bytes.
     pub memory: u64,
+    /// Whether `change_retention` is set.
+    pub keeps_change_log: bool,
     /// The cluster as this node currently sees it.
     pub snapshot: watch::Receiver<ClusterSnapshot>,
     pub time_series: watch::Receiver<TimeSeries>,

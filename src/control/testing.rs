@@ -70,6 +70,7 @@ pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Accepte
         admin_commands: super::member_rpc::command_channel().0,
         tunables: watch::channel(Tunables { background_rate: 1 << 20, ..Tunables::default() }).1,
         memory: 1 << 30,
+        keeps_change_log: false,
         snapshot: fixed_snapshot(Arc::new(View::standalone("node-a", CORES, PARTITIONS))),
         time_series: watch::channel(TimeSeries::default()).1,
         experiments: None,

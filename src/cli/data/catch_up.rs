@@ -105,7 +105,12 @@ pub(super) async fn next_page(client: &Client, feed: &mut Changes, follow: bool)
     loop {
         let error = match feed.next_page().await {
             Err(error) if error.is_transient() => error,
-            result => return result,
+            result => {
+                if is_reported && result.is_ok() {
+                    print_stderr("sloop: note: the cluster responds again");
+                }
+                return result;
+            }
         };
         if !std::mem::replace(&mut is_reported, true) {
             let nodes = down_nodes(client).await.map(|nodes| format!(", and waiting for {nodes}")).unwrap_or_default();

@@ -52,6 +52,7 @@ impl Kind {
     pub(super) const LAYOUT_OUTDATED: Kind = Kind("layout_outdated", Warning, &[Goal::NoTransfers, Goal::Converged]);
     pub(super) const CLOCK_SKEW: Kind = Kind("clock_skew", Warning, &[]);
     pub(super) const CERTIFICATE_EXPIRING: Kind = Kind("certificate_expiring", Warning, &[]);
+    pub(super) const CHANGE_LOG_MISSING: Kind = Kind("change_log_missing", Warning, &[]);
     pub(super) const GC_STOPPED: Kind = Kind("gc_stopped", Warning, &[]);
     pub(super) const OUT_OF_SYNC: Kind = Kind("out_of_sync", Warning, UNCONVERGED);
 

@@ -29,6 +29,9 @@ pub(crate) struct NodeReport {
     /// What fails through the node because of its links. Absent if the node could not take over another's clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) outage: Option<Outage>,
+    /// Whether the node keeps a change log. Absent before 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) keeps_change_log: Option<bool>,
 }
 
 /// A `full` disk stores deletes but no puts, and a `failed` one stores nothing.

@@ -88,6 +88,7 @@ impl NodeReport {
             corrupt: store.unreadable.union(&store.missing).map(|partition| partition.0).collect(),
             not_voting: voting.recovering.iter().map(|partition| partition.0).collect(),
             outage,
+            keeps_change_log: Some(node.keeps_change_log),
         }
     }
 }

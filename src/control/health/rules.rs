@@ -53,6 +53,7 @@ pub(crate) fn assess(
     findings.extend(rules.gc_stopped());
     findings.extend(rules.outdated_layouts());
     findings.extend(rules.clock_skew(clocks));
+    findings.extend(rules.missing_change_logs());
     // Otherwise the replicas are expected to differ, for a reason that has its own finding.
     if rules.faulty.is_empty() && view.change.is_none() {
         findings.extend(nodes.iter().filter_map(divergence));
@@ -368,6 +369,24 @@ impl Rules<'_> {
             }
         }
         findings
+    }
+
+    /// Reports the nodes that keep no change log, if another node keeps one.
+    fn missing_change_logs(&self) -> Option<Finding> {
+        let nodes_with = |setting: bool| -> BTreeSet<NodeId> {
+            let members = self.nodes.iter().filter(|node| node.state != MemberState::Removed).map(id);
+            members
+                .filter(|node| self.reports.get(node).is_some_and(|report| report.keeps_change_log == Some(setting)))
+                .collect()
+        };
+        let missing = nodes_with(false);
+        (!missing.is_empty() && !nodes_with(true).is_empty()).then(|| {
+            Kind::CHANGE_LOG_MISSING.of_cluster(
+                "Only some nodes keep a change log".to_owned(),
+                format!("There is none on {}, so change feeds fail.", self.names(&missing)),
+                "Set `change_retention` on every node or on none, and restart the nodes that you change.",
+            )
+        })
     }
 
     fn too_few_nodes(&self) -> Option<Finding> {

@@ -356,6 +356,24 @@ fn staged_node_makes_small_layout_under_replicated() {
 }
 
 #[test]
+fn change_logs_are_reported_if_only_some_nodes_keep_one() {
+    let with_logs = |settings: [Option<bool>; 3]| {
+        let mut cluster = Cluster::new(3);
+        for (report, setting) in cluster.reports.iter_mut().zip(settings) {
+            report.keeps_change_log = setting;
+        }
+        cluster
+    };
+    for settings in [[Some(true); 3], [Some(false); 3], [Some(true), None, Some(true)], [Some(false), None, None]] {
+        assert!(with_logs(settings).findings().is_empty(), "{settings:?}");
+    }
+    let mixed = with_logs([Some(true), None, Some(false)]);
+    assert_eq!(mixed.findings(), ["change_log_missing"]);
+    assert!(mixed.says("There is none on n2, so"));
+    assert!(mixed.health().blocker(Goal::Ready).is_none(), "a rolling restart must be able to continue");
+}
+
+#[test]
 fn clock_skew_is_measured_from_the_median() {
     let mut cluster = Cluster::new(3);
     cluster.clocks =

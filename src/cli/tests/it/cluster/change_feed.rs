@@ -1,7 +1,8 @@
 //! A saved cursor through restarts and layout changes.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, File};
+use std::process::Stdio;
 
 use serde_json::Value;
 
@@ -104,4 +105,32 @@ fn node_without_the_setting_is_named_and_loses_its_log() {
     restart(2, &FLAGS, "");
     restart(1, &[], "node n1 keeps no change log");
     restart(1, &FLAGS, "the cursor has expired");
+}
+
+#[test]
+fn status_names_the_node_without_a_log() {
+    let mut cluster = TestCluster::new(2, &FLAGS);
+    assert!(!cluster.status_text(0).contains("change log"));
+    cluster.stop(1);
+    cluster.set_flags(&[]);
+    cluster.start(1);
+    let finding = "warning: Only some nodes keep a change log. There is none on n1,";
+    eventually(finding, || cluster.status_text(0).contains(finding));
+}
+
+#[test]
+fn follower_reports_an_outage_and_its_end() {
+    let mut cluster = cluster_with_keys();
+    let log = cluster.path("follower.log");
+    let mut command = cluster.node(0).command(&["changes", "--follow"]);
+    // Dropping the pipe ends the follower, even if the test fails.
+    let mut follower = command.stdout(Stdio::piped()).stderr(File::create(&log).unwrap()).spawn().unwrap();
+    let wait_for_note = |note: &str| eventually(note, || fs::read_to_string(&log).unwrap().contains(note));
+    cluster.kill(1);
+    cluster.kill(2);
+    wait_for_note("; retrying");
+    cluster.start(1);
+    wait_for_note("the cluster responds again");
+    drop(follower.stdout.take());
+    assert!(follower.wait().unwrap().success());
 }

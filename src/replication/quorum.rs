@@ -176,7 +176,16 @@ impl Quorum {
 
     /// Returns the error for a request that did not reach this quorum.
     pub fn unmet_error(self) -> ServerError {
-        ServerError::QuorumNotMet { needed: self.needed, got: self.response_count() }
+        ServerError::QuorumNotMet { needed: self.needed, got: self.available() }
+    }
+
+    /// Returns the number of nodes that an error reports as available. An impossible quorum fails without waiting for
+    /// the healthy replicas, so those count although they have not responded yet.
+    pub fn available(self) -> u8 {
+        match self.status() {
+            QuorumStatus::Impossible => self.n.saturating_sub(self.failed).max(self.response_count()),
+            QuorumStatus::Pending | QuorumStatus::Reached => self.response_count(),
+        }
     }
 
     fn response_count(self) -> u8 {
@@ -219,6 +228,15 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn early_failure_counts_the_replicas_that_are_left() {
+        let mut quorum = Quorum::new(3, 3);
+        quorum.on_replica();
+        assert_eq!(quorum.unmet_error(), ServerError::QuorumNotMet { needed: 3, got: 1 }, "at the deadline");
+        quorum.on_failed();
+        assert_eq!(quorum.unmet_error(), ServerError::QuorumNotMet { needed: 3, got: 2 });
     }
 
     #[test]

@@ -33,7 +33,10 @@ impl Touch {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let key = key(&self.key, self.hex)?;
         let ttl = if self.ttl == "never" { None } else { Some(parse_duration_arg("--ttl", &self.ttl)?) };
-        let touched = client.touch(&key, ttl).await.map_err(write_error)?;
+        let touched = match client.touch(&key, ttl).await {
+            Ok(touched) => touched,
+            Err(error) => return Err(write_error(&client, error).await),
+        };
         if !touched.applied {
             return Err(CliError::negative(format!("not found: \"{}\"", escape(key.as_bytes()))));
         }
@@ -72,7 +75,10 @@ impl Add {
         if let Some(ttl) = self.ttl.filter(|ttl| ttl != "never") {
             add = add.ttl(parse_duration_arg("--ttl", &ttl)?);
         }
-        let added = add.await.map_err(write_error)?;
+        let added = match add.await {
+            Ok(added) => added,
+            Err(error) => return Err(write_error(&client, error).await),
+        };
         if self.json {
             return Ok(edit_json(&key, &added, Some(added.sum)));
         }

@@ -68,7 +68,7 @@ impl Patch {
             Some(ttl) => client.patch(&key, patch).ttl(options::parse_duration_arg("--ttl", ttl)?),
         };
         let mode = write_mode(None, self.if_unchanged, self.if_revision, self.if_absent, self.if_present)?;
-        write(&key, false, operation.context(mode).quorum(self.quorum.unwrap_or(0)), self.json).await
+        write(&client, &key, false, operation.context(mode).quorum(self.quorum.unwrap_or(0)), self.json).await
     }
 }
 

@@ -13,7 +13,7 @@ use sloop_wire::message::context_revision;
 use sloop_wire::quorum::parse_quorum;
 use sloop_wire::types::WallTime;
 
-use super::run::{CommandResult, key_error, revision_fields, run};
+use super::run::{CommandResult, explain_quorum, key_error, revision_fields, run};
 use crate::command::{CliError, CommandOutput};
 use crate::format::{BASE64, context, key, key_fields, merge_json, quorum_fields};
 use crate::options;
@@ -84,8 +84,10 @@ impl Get {
         if let Some(text) = &self.after {
             get = get.after(context("--after", text)?);
         }
-        let entry = get.await.map_err(|error| key_error(&key, &error))?;
-        Ok(self.show(&entry))
+        match get.await {
+            Ok(entry) => Ok(self.show(&entry)),
+            Err(error) => Err(explain_quorum(&client, &error, key_error(&key, &error)).await),
+        }
     }
 
     fn show(self, entry: &Entry) -> CommandResult {
@@ -107,8 +109,17 @@ impl Get {
         } else if let Some(latest) = entry.latest() {
             result.output.bytes(latest.value.as_bytes());
         } else {
+            let mut counters = Vec::new();
             for (field, sibling) in entry.reply().latest_fields() {
-                result.output.line(&field_line(field.name.as_bytes(), sibling.value.as_bytes()));
+                let line = field_line(field.name.as_bytes(), sibling.value.as_bytes());
+                result.output.line(&line);
+                if field.is_counter {
+                    counters.push(line);
+                }
+            }
+            // Scripts parse the lines, so the distinction goes to standard error.
+            if !counters.is_empty() {
+                result.notes.push(format!("counters: {}", counters.join(", ")));
             }
         }
         if !self.json && entry.latest().is_some() && entry.reply().has_fields() {

@@ -8,6 +8,7 @@ use serde_json::{Value as Json, json};
 use sloop_client::{Client, ClientConfig, Error, Key, ServerError};
 use sloop_wire::message::describe_failed_write;
 
+use super::catch_up::name_down_nodes;
 use crate::command::{CliError, CommandOutput, block_on, print_stderr};
 use crate::options::{ClientArgs, TOKEN_HINT, WithGlobalArgs, connect_error, parse_duration_arg, token};
 use crate::terminal;
@@ -86,17 +87,27 @@ pub(super) fn explain_connect_error(error: Error) -> CliError {
 
 /// Converts the error of a write. It says whether the write may still take effect, and what is known about a
 /// linearizable key.
-pub(super) fn write_error(error: Error) -> CliError {
+pub(super) async fn write_error(client: &Client, error: Error) -> CliError {
     let revision = if let Error::Server(error) = &error { error.revision() } else { None };
     let message = describe_failed_write(&error.to_string(), error.may_have_written());
     let error = match error {
         Error::Server(ServerError::PreconditionFailed { .. }) => CliError::negative(message),
-        _ => CliError::failure(message),
+        _ => explain_quorum(client, &error, CliError::failure(message)).await,
     };
     match revision {
         Some(0) => error.with_hint("The key has no value"),
         Some(revision) => error.with_hint(format!("The key's revision is {revision}")),
         None => error,
+    }
+}
+
+/// Adds the nodes that are down to `failure`, if its `cause` is a missed quorum.
+pub(super) async fn explain_quorum(client: &Client, cause: &Error, failure: CliError) -> CliError {
+    match cause {
+        Error::Server(ServerError::QuorumNotMet { .. } | ServerError::NoMajority { .. }) => {
+            name_down_nodes(client, failure).await
+        }
+        _ => failure,
     }
 }
 

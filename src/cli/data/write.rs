@@ -100,7 +100,7 @@ impl Put {
             }
             None => {}
         }
-        write(&key, false, put.quorum(self.quorum.unwrap_or(0)), self.json).await
+        write(&client, &key, false, put.quorum(self.quorum.unwrap_or(0)), self.json).await
     }
 }
 
@@ -156,12 +156,16 @@ pub(super) fn write_mode(
 
 /// Executes a write and reports what it replaced.
 pub(super) async fn write(
+    client: &Client,
     key: &Key,
     tombstone: bool,
     write: Operation<WriteResult>,
     is_json: bool,
 ) -> Result<CommandResult, CliError> {
-    let written = write.await.map_err(write_error)?;
+    let written = match write.await {
+        Ok(written) => written,
+        Err(error) => return Err(write_error(client, error).await),
+    };
     let replaced = written.superseded.len();
     if is_json {
         return Ok(CommandResult::json(&written_json(key, tombstone, &written)));
@@ -241,7 +245,7 @@ impl Del {
                 let key = key(name, self.hex)?;
                 let mode = write_mode(self.context, self.if_unchanged, self.if_revision, false, false)?;
                 let delete = client.delete(&key).context(mode);
-                write(&key, true, delete.quorum(self.quorum.unwrap_or(0)), self.json).await
+                write(&client, &key, true, delete.quorum(self.quorum.unwrap_or(0)), self.json).await
             }
             (None, prefix @ Some(_), false) | (None, prefix @ None, true) => {
                 if self.context.is_some() || self.if_unchanged.is_some() || self.if_revision.is_some() {

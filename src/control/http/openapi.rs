@@ -150,7 +150,7 @@ fn error() -> Value {
         "status": {"type": "integer", "description": "Only in a batch: the status that a GET of the key would have."},
         "mayHaveWritten": {"type": "boolean", "description": "Whether a write may still take effect. Default: false."},
         "needed": {"type": "integer", "description": "Replicas that the quorum requires, if it was not met."},
-        "got": {"type": "integer", "description": "Replicas that responded in time."},
+        "got": {"type": "integer", "description": "Replicas that were available."},
         "asked": {"type": "integer", "description": "The requested R or W, if it exceeds the replication factor."},
         "copies": {"type": "integer", "description": "The effective replication factor."},
         "context": {"type": "string", "description": "The key's current context, if a precondition failed."},

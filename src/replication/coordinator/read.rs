@@ -535,8 +535,10 @@ impl Read {
     /// Explains why too few replicas have responded.
     fn unmet_error(&self) -> ServerError {
         if self.pending_write().is_some() {
-            let got = u8::try_from(self.responses.len()).unwrap_or(u8::MAX);
-            return ServerError::NoMajority { needed: self.fanout.quorum.needed(), got };
+            return ServerError::NoMajority {
+                needed: self.fanout.quorum.needed(),
+                got: self.fanout.quorum.available(),
+            };
         }
         self.remote_error.clone().unwrap_or_else(|| self.fanout.quorum.unmet_error())
     }

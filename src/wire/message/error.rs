@@ -97,8 +97,12 @@ pub enum ServerError {
     /// A member keeps no change log. `reason` names it.
     #[error("{reason}")]
     ChangesDisabled { reason: String },
-    /// Too few replicas responded before the deadline. A write may still become visible later.
-    #[error("quorum not met: {got} of {needed} required replicas responded before the deadline")]
+    /// Too few replicas are available. `got` have responded by the deadline or, if the request failed before it, were
+    /// left to ask. A write may still become visible later.
+    #[error(
+        "quorum not met: {got} of {needed} required replicas are available, and the others are down, failing or too \
+         slow (`sloop cluster status` says which)"
+    )]
     QuorumNotMet { needed: u8, got: u8 },
     /// Admission control shed the request. Nothing was written.
     #[error("the node is overloaded{}: retry after {retry_after_ms} ms", in_parentheses(*cause))]

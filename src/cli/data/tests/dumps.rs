@@ -197,7 +197,9 @@ async fn load_restores_fields_and_exact_counts() {
     let patch = async |words| shell.patch(words).await;
     patch("k --set a=x=y --add n=5 --ttl 1h").await;
     patch("k --set n=text --add a=-1").await;
-    assert_eq!(stdout(shell.get(&["k"]).await), "a=x=y\na=-1\nn=text\nn=5\n");
+    let shown = shell.get(&["k"]).await.unwrap();
+    assert_eq!(shown.output.0, b"a=x=y\na=-1\nn=text\nn=5\n");
+    assert_eq!(shown.notes, ["counters: a=-1, n=5"]);
     shell.put(&["k", "plain", "--context", "none"]).await.unwrap();
     let dump = shell.dump(&[]).await;
     patch("k --set b=new --remove a --add n=7").await;

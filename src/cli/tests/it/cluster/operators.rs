@@ -84,3 +84,14 @@ fn node_failures_show_in_metrics_and_listings() {
     assert_eq!(listed.lines().count(), 1_020, "the listing continues where it was interrupted");
     assert_eq!(listed.lines().collect::<BTreeSet<_>>().len(), 1_020);
 }
+
+#[test]
+fn early_quorum_failure_names_the_node_that_is_down() {
+    let mut cluster = TestCluster::new(3, &[]);
+    cluster.kill(2);
+    cluster.wait_for_liveness();
+    let get = cluster.sloop(0, &["get", "k", "--quorum", "3"]);
+    get.expect_error(5, "2 of 3 required replicas are available").expect_error(5, "These nodes are down: n2");
+    let put = cluster.sloop(0, &["put", "k", "v", "--quorum", "3"]);
+    put.expect_error(5, "2 of 3").expect_error(5, "These nodes are down: n2");
+}

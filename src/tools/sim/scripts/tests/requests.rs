@@ -119,7 +119,7 @@ fn twelve_replicas_serve_all_quorum_sizes() {
          > kill replica2
          > put k 2 q=9 at replica3 -> W 9
          > get k q=9 at replica4 -> found 2
-         > get k q=12 at replica5 -> 1 of 12 required
+         > get k q=12 at replica5 -> 11 of 12 required
          > put k 3 q=12 at replica5 -> 11 of 12",
     );
 }

@@ -219,11 +219,9 @@ impl Access {
         }
         let may_write = request.program().map_or(request.is_write(), |program| program.effect != ProgramEffect::Read);
         self.require(if may_write { Permission::Write } else { Permission::Read })?;
-        // The reply to these edits reveals the stored value.
+        // The reply to these edits reveals the stored value. That to a patch reveals its size, and the names of fields.
         if let Request::Edit(edit) = request
-            && (edit.returns_previous
-                || matches!(edit.change, Change::Add(_) | Change::Program(_))
-                || request.hash_patch().is_some_and(|patch| patch.adds()))
+            && (edit.returns_previous || matches!(edit.change, Change::Add(_) | Change::Program(_) | Change::Patch(_)))
         {
             self.require(Permission::Read)?;
         }
@@ -447,6 +445,9 @@ mod tests {
         assert_eq!(check(Change::Delete, false), Ok(()));
         assert!(reason(check(Change::Delete, true)).contains("\"read\""));
         assert!(reason(check(Change::Add(0), false)).contains("\"read\""));
+        let changes = vec![(b"guess"[..].into(), sloop_wire::message::FieldChange::Remove)];
+        let patch = sloop_wire::message::HashPatch { changes, clears_ttl: false, mode: WriteMode::Blind };
+        assert!(reason(check(Change::Patch(Box::new(patch)), false)).contains("\"read\""));
     }
 
     #[test]

@@ -53,11 +53,6 @@ impl HashPatch {
         if fields.is_empty() { Ok(None) } else { hash::encode(&fields).map(Some) }
     }
 
-    /// Whether the patch adds to a field, so that its errors reveal something about the value.
-    pub fn adds(&self) -> bool {
-        self.changes.iter().any(|(_, change)| matches!(change, FieldChange::Add(_)))
-    }
-
     /// Returns the total size of the names, values and amounts in bytes.
     pub fn bytes(&self) -> usize {
         self.changes.iter().map(|(name, change)| name.len() + change.bytes()).sum()
@@ -112,7 +107,8 @@ impl Request {
 }
 
 impl ReadResult {
-    /// Returns the fields of a linearizable key, or `None` if it has none or is an ordinary key.
+    /// Returns the fields of a linearizable key, or `None` if it has none or is an ordinary key. A put can store a name
+    /// twice, and then the first counts.
     #[inline]
     pub fn hash(&self) -> Option<Hash<'_>> {
         context_revision(&self.context)?;

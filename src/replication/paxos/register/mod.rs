@@ -71,6 +71,8 @@ pub(crate) struct Batch<'a> {
     pub(super) interpreter: Option<&'static dyn Interpreter>,
     /// Why the current request cannot be decided by the time that this node knows, if that has turned out.
     clock_error: Option<ServerError>,
+    /// The total size of the values that pipelines have written.
+    pipelined_bytes: usize,
 }
 
 impl<'a> Batch<'a> {
@@ -97,6 +99,7 @@ impl<'a> Batch<'a> {
             steady_for: Duration::MAX,
             interpreter: None,
             clock_error: None,
+            pipelined_bytes: 0,
         };
         if let Some([version]) = newest.map(VersionSet::as_slice)
             && let Some(register) = version.register()

@@ -32,6 +32,10 @@ const MAX_STORED_BYTES: usize = 4_096;
 /// many times the size of the requests.
 const MAX_REPLY_FACTOR: usize = 4;
 
+/// A short patch or program may copy a large value, while its core does nothing else. Once the pipelines of a round
+/// have written values of this many bytes, each ends after its current request.
+const MAX_WRITTEN_BYTES: usize = 64 << 20;
+
 const KIND: u8 = 7;
 const READ: u8 = 0;
 const WRITE: u8 = 1;
@@ -84,13 +88,14 @@ impl Batch<'_> {
             if part.is_applied() {
                 result.verdict = part.verdict;
                 result.revision = part.revision;
+                self.pipelined_bytes += self.value.as_ref().map_or(0, Value::len);
             }
             // A retry can leave out the requests after the last write, since they may as well run later.
             if part.is_applied() || is_first {
                 needed_bytes = stored.len();
             }
             outcomes.push(outcome);
-            if !is_within_limits {
+            if !is_within_limits || self.pipelined_bytes >= MAX_WRITTEN_BYTES {
                 break;
             }
         }
@@ -217,7 +222,7 @@ impl Codec {
         self.remember(request, state, value.as_ref());
         let State { revision, written_at, expires_at } = state;
         let (key, dot) = (request.key()?, dot_of(revision));
-        let deduplicated = self.is_repeated && matches!(flags & KIND, WRITE | APPLIED);
+        let deduplicated = self.is_repeated && matches!(flags & KIND, WRITE | EMPTIED | APPLIED);
         Some(Ok(match flags & KIND {
             READ => Reply::Read(read_result(
                 key,

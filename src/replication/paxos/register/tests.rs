@@ -1,7 +1,9 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use sloop_wire::message::{ApplyRequest, Change, Expiry, Get, ProgramEffect, SetCondition, TouchCondition};
+use sloop_wire::message::{
+    ApplyRequest, Change, Expiry, FieldChange, Get, Patch, ProgramEffect, SetCondition, TouchCondition,
+};
 use sloop_wire::types::OperationId;
 
 use super::*;
@@ -533,6 +535,10 @@ fn outcomes_of(outcome: Outcome) -> Vec<Outcome> {
     outcomes
 }
 
+fn patch(name: &str, change: FieldChange, mode: WriteMode) -> Request {
+    Patch::new(key(), vec![(name.into(), change)]).into_request(mode).unwrap()
+}
+
 fn pipelined_request(kind: u8) -> Request {
     let get = || Request::Get(Get::new(key()));
     let set = |text: &str, condition| edit(1, 1, Change::Set { value: value(text), condition, keeps_expiry: false });
@@ -546,13 +552,16 @@ fn pipelined_request(kind: u8) -> Request {
         10 => set("1", SetCondition::IfAbsent),
         11 => delete(1, 1, WriteMode::Blind),
         12 => put(1, 1, "2", WriteMode::Absent),
+        13 => patch("n", FieldChange::Add(1), WriteMode::Blind),
+        14 => patch("n", FieldChange::Add(1), WriteMode::Present),
+        15 => patch("n", FieldChange::Remove, WriteMode::Blind),
         _ => Request::Group(Group::new(key(), vec![get(), edit(1, 1, Change::Add(1)), get()], None)),
     }
 }
 
 proptest! {
     #[test]
-    fn pipeline_equals_its_leading_requests(kinds in prop::collection::vec(0..14u8, 1..60)) {
+    fn pipeline_equals_its_leading_requests(kinds in prop::collection::vec(0..17u8, 1..60)) {
         let requests: Vec<_> = kinds.into_iter().map(pipelined_request).collect();
         let (mut pipelined, mut single) = (TestKey::new(), TestKey::new());
         let request = retry(&pipeline(requests.clone()));
@@ -591,6 +600,16 @@ fn pipeline_ends_where_its_outcomes_cannot_be_stored() {
     let applied = outcomes_of(k.run(&adds)).len();
     assert!((1_000..1_500).contains(&applied), "{applied}");
     assert_eq!((outcomes_of(k.run(&retry(&adds))).len(), k.get().0), (applied, Some(value(&applied.to_string()))));
+}
+
+#[test]
+fn pipelines_of_a_round_copy_a_large_hash_only_a_few_times() {
+    let mut k = TestKey::new();
+    let large = patch("large", FieldChange::Set(value(&"v".repeat(8 << 20))), WriteMode::Blind);
+    k.run(&numbered(large, 1, 1)).unwrap();
+    let adds = pipeline(vec![patch("n", FieldChange::Add(1), WriteMode::Blind); 100]);
+    let outcomes = k.run_batch(&[adds.clone(), numbered(adds, 10, 1)]);
+    assert_eq!(Vec::from_iter(outcomes.into_iter().map(|outcome| outcomes_of(outcome).len())), [8, 1]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::iter::repeat_n;
 
 use sloop_wire::limits::{MAX_BATCH_KEYS, MAX_FIELDS, max_pipeline_bytes};
-use sloop_wire::message::{FieldChange, Group, Patch, Put, Reply, Request, WriteMode};
+use sloop_wire::message::{Edit, FieldChange, Group, Patch, Put, Reply, Request, WriteMode};
 use sloop_wire::request::request_bytes;
 
 use super::error::{Error, Result};
@@ -34,12 +34,12 @@ impl<'a> Runs<'a> {
         let combined = match first {
             _ if rest.len() == 1 || self.is_refused => None,
             Request::Get(_) => Some((first.clone(), rest.iter().take_while(|request| *request == first).count())),
-            Request::Put(put) if put.key.is_linearizable() => {
+            Request::Put(Put { key, .. }) | Request::Edit(Edit { key, .. }) if key.is_linearizable() => {
                 let run = leading(rest);
-                (run.len() > 1).then(|| (Request::Group(Group::pipeline(put.key.clone(), run.to_vec())), run.len()))
+                (run.len() > 1).then(|| (Request::Group(Group::pipeline(key.clone(), run.to_vec())), run.len()))
             }
             Request::Put(put) => merge_puts(put, rest),
-            Request::Patch(patch) if !patch.key.is_linearizable() => merge_patches(patch, leading(rest)),
+            Request::Patch(patch) => merge_patches(patch, leading(rest)),
             _ => None,
         };
         let (request, length) = combined.unwrap_or_else(|| (first.clone(), 1));

@@ -101,7 +101,7 @@ impl Entry {
     /// Only [`Entry::hash`] has the fields whose names are not UTF-8.
     pub fn fields(&self) -> BTreeMap<&str, &Bytes> {
         let values = self.result.latest_fields().into_iter().filter(|(field, _)| !field.is_counter);
-        let hash = self.hash().iter().filter_map(|(name, value)| Some((str::from_utf8(name).ok()?, value)));
+        let hash = self.hash().iter().rev().filter_map(|(name, value)| Some((str::from_utf8(name).ok()?, value)));
         values.map(|(field, sibling)| (&*field.name, sibling.value.bytes())).chain(hash).collect()
     }
 

@@ -108,13 +108,24 @@ async fn patch_of_a_linearizable_key_takes_conditions() {
 }
 
 #[tokio::test]
+async fn patch_of_a_name_that_a_put_has_stored_twice_is_visible() {
+    let (_node, client) = start_node().await;
+    client.put("=k", &b"\xffsloop*4\r\n$1\r\na\r\n$1\r\n1\r\n$1\r\na\r\n$1\r\n2\r\n"[..]).await.unwrap();
+    client.patch("=k", Patch::new().set("a", "new")).await.unwrap();
+    assert_eq!(client.get("=k").await.unwrap().fields()["a"], "new");
+}
+
+#[tokio::test]
 async fn retried_pipeline_of_patches_gets_its_replies() {
     let (node, client) = start_node().await;
     client.get("=k").await.unwrap();
     node.inject(Fault::DropResponse).await;
     let patches = [Patch::new().add("n", 1), Patch::new().remove("n"), Patch::new().add("n", 5)];
     let results = client.patch_many(patches.map(|patch| ("=k", patch))).await;
-    assert_eq!(Vec::from_iter(results.into_iter().map(|result| result.unwrap().revision() > 0)), [true, false, true]);
+    let results = Vec::from_iter(results.into_iter().map(Result::unwrap));
+    assert_eq!(Vec::from_iter(results.iter().map(|written| written.revision() > 0)), [true, false, true]);
+    // Only one response was lost, so they have all shared it.
+    assert!(results.iter().all(|written| written.deduplicated), "{results:?}");
     assert_eq!(client.get("=k").await.unwrap().fields()["n"], "5");
 }
 

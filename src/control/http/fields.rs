@@ -42,7 +42,8 @@ impl<'a> FieldsJson<'a> {
     pub fn of(result: &'a ReadResult) -> Option<FieldsJson<'a>> {
         if let Some(hash) = result.hash() {
             let mut json = FieldsJson::default();
-            for [name, value] in hash {
+            // The first field with a name counts.
+            for (name, value) in BTreeMap::from_iter(hash.into_iter().rev().map(<(_, _)>::from)) {
                 match str::from_utf8(name) {
                     Ok(name) => json.insert(name, value),
                     Err(_) => _ = json.binary_fields.insert(BASE64.encode(name), BASE64.encode(value)),

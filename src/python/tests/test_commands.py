@@ -374,6 +374,12 @@ def test_patch_of_a_linearizable_key_takes_conditions(client):
         assert client.get(key).fields == {}
 
 
+def test_patch_of_a_name_that_a_put_has_stored_twice_is_visible(client):
+    client.put("=twice", b"\xffsloop*4\r\n$1\r\na\r\n$1\r\n1\r\n$1\r\na\r\n$1\r\n2\r\n")
+    client.patch("=twice", set={"a": "new"})
+    assert client.get("=twice").fields == {b"a": b"new"}
+
+
 def test_older_node_cannot_patch_a_linearizable_key(client, monkeypatch):
     monkeypatch.setattr("sloop._pool.HASHES", 0)
     with pytest.raises(ServerError, match="too old") as raised:

@@ -23,4 +23,8 @@ def decode_hash(value: bytes) -> dict[bytes, bytes]:
             return {}
         bulks.append(value[length.end() : end])
         offset = end + 2
-    return dict(zip(bulks[::2], bulks[1::2], strict=True)) if offset == len(value) else {}
+    fields: dict[bytes, bytes] = {}
+    for name, data in zip(bulks[::2], bulks[1::2], strict=True):
+        # A put can store a name twice. Patches and Redis commands use the first.
+        fields.setdefault(name, data)
+    return fields if offset == len(value) else {}

@@ -152,7 +152,11 @@ fn field_line(name: &[u8], value: &[u8]) -> String {
 /// Describes how a read was served.
 fn describe_quorum(entry: &Entry) -> String {
     let QuorumReport { n, required, replicas, hedged, staleness_ms, behind_context, .. } = entry.quorum_report();
-    let names = entry.replica_names().join(", ");
+    let names = match entry.replica_names() {
+        // The read of a linearizable key has none.
+        [] => "a quorum".to_owned(),
+        names => names.join(", "),
+    };
     let hedged = if hedged { ", one of them to a hedged request" } else { "" };
     let staleness = match staleness_ms {
         Some(0) => "includes every write that W replicas have acknowledged".to_owned(),

@@ -20,6 +20,8 @@ fn patches_and_redis_commands_share_a_hash() {
     cluster.sloop(2, &["patch", "=db0/u", "--add", "a=-1", "--if-present"]).ok();
     redis.check(&[("HINCRBY u z 1", ":4"), ("HSTRLEN u city", ":6"), ("PEXPIRETIME u", ":4000000000000")]);
     assert_eq!(cluster.sloop(0, &["get", "=db0/u"]).ok(), "z=4\nname=ada\ncity=London\na=-1\n");
+    let notes = cluster.sloop(0, &["get", "=db0/u", "--verbose"]).stderr;
+    assert!(notes.contains("a quorum responded") && notes.contains("the fields expire at 2096"), "{notes}");
 
     patch(json!({"set": {"/w==": "v"}, "setBase64": {"": "/w=="}, "remove": ["YQ=="], "namesInBase64": true})).ok();
     let found = cluster.node(2).get("/kv/=db0/u").ok();
@@ -35,6 +37,18 @@ fn patches_and_redis_commands_share_a_hash() {
     cluster.sloop(0, &["load", "--file", dump.to_str().unwrap()]).ok();
     let loaded = cluster.node(2).get("/kv/=db0/u").ok();
     assert!(["valueBase64", "fieldsExpireAtMillis"].iter().all(|name| loaded[name] == found[name]), "{loaded}");
+}
+
+#[test]
+fn first_field_counts_if_a_put_has_stored_a_name_twice() {
+    let cluster = cluster();
+    let node = cluster.node(0);
+    let twice = b"\xffsloop*4\r\n$1\r\na\r\n$1\r\n1\r\n$1\r\na\r\n$1\r\n\xff\r\n";
+    node.request("PUT", "/kv/=db0/h", &[("Content-Type", "application/octet-stream")], twice).ok();
+    node.request("PATCH", "/kv/=db0/h", &[], br#"{"add": {"a": 10}}"#).ok();
+    let found = node.get("/kv/=db0/h").ok();
+    assert_eq!(json!([found["fields"], found["fieldsBase64"]]), json!([{"a": "11"}, null]));
+    RedisClient::connect(node.redis()).check(&[("HINCRBY h a 1", ":12")]);
 }
 
 #[test]

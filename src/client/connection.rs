@@ -18,7 +18,7 @@ use sloop_wire::handshake::{
     ConnectionKind, Features, Handshake, MAX_HANDSHAKE_REPLY_BYTES, SUPPORTED_VERSIONS, Welcome, decode_handshake_reply,
 };
 use sloop_wire::message::VersionLimit;
-use sloop_wire::message::{ClientRequest, ClientResponse, Patch, PatchTtl, Put, Request, ServerError, WriteMode};
+use sloop_wire::message::{ClientRequest, ClientResponse, Patch, Put, Request, ServerError, WriteMode};
 use sloop_wire::request::request_bytes;
 use sloop_wire::timeouts::{BYPASS_DELAY, MAX_SILENCE, PING_INTERVAL};
 use sloop_wire::transfer::{is_progress, partial_frame};
@@ -158,20 +158,6 @@ impl PendingRequest {
 /// Returns whether a request writes a linearizable key. The client never puts such a request into a batch.
 pub(super) fn needs_proposer(request: &ClientRequest) -> bool {
     request.is_write() && request.keys().any(Key::is_linearizable)
-}
-
-/// Adapts the patches of a request to a node of sloop 0.3, where a TTL always applies to single fields.
-pub(super) fn adapt_to_field_ttl(request: &mut ClientRequest) -> Result<()> {
-    for request in requests_mut(request) {
-        match request {
-            Request::Patch(patch) if patch.needs_key_ttl() => {
-                return Err(ServerError::NotFinalized { needed: 4, active: 3 }.into());
-            }
-            Request::Patch(patch) => patch.ttl = PatchTtl::Key,
-            _ => {}
-        }
-    }
-    Ok(())
 }
 
 pub(super) fn requests_mut(request: &mut ClientRequest) -> &mut [Request] {
@@ -447,16 +433,6 @@ impl Connection {
         let QueuedRequest { mut request, timeout, responder } = queued;
         if responder.is_closed() {
             return;
-        }
-        if !self.welcome.features.contains(Features::KEY_TTL)
-            && let Err(error) = adapt_to_field_ttl(&mut request)
-        {
-            return drop(responder.send(Err(error)));
-        }
-        if !self.welcome.features.contains(Features::CHANGES)
-            && matches!(request, ClientRequest::Single(Request::Changes(_)))
-        {
-            return drop(responder.send(Err(ServerError::NotFinalized { needed: 4, active: 3 }.into())));
         }
         // A node of sloop 0.4 would refuse these, but its failure would leave the outcome unknown.
         let is_new = |request: &Request| request.is_pipeline() || request.needs_hashes();

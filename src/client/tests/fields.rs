@@ -1,9 +1,6 @@
 //! Tests of patches.
 
-use sloop_wire::message::{self, ClientRequest, Expiry, FieldChange, PatchTtl, Request};
-
 use super::*;
-use crate::connection::adapt_to_field_ttl;
 use crate::{Patch, VersionLimit};
 
 #[tokio::test]
@@ -127,19 +124,4 @@ async fn retried_pipeline_of_patches_gets_its_replies() {
     // Only one response was lost, so they have all shared it.
     assert!(results.iter().all(|written| written.deduplicated), "{results:?}");
     assert_eq!(client.get("=k").await.unwrap().fields()["n"], "5");
-}
-
-#[test]
-fn older_node_gets_only_patches_that_it_can_decode() {
-    let patch = |ttl, expiry| {
-        let set = ("a".into(), FieldChange::Set(Value::default()));
-        let mut patch = message::Patch { ttl, ..message::Patch::new(Key::new("k").unwrap(), vec![set]) };
-        patch.options.expiry = expiry;
-        ClientRequest::Single(Request::Patch(patch))
-    };
-    let mut per_field = patch(PatchTtl::PerField, Some(Expiry::After(1)));
-    adapt_to_field_ttl(&mut per_field).unwrap();
-    assert_eq!(per_field, patch(PatchTtl::Key, Some(Expiry::After(1))));
-    let cleared = adapt_to_field_ttl(&mut patch(PatchTtl::Clear, None));
-    assert!(matches!(cleared, Err(Error::Server(ServerError::NotFinalized { .. }))));
 }

@@ -72,13 +72,6 @@ def test_feed_must_be_enabled(connect, new_directory):
             next(connect(node.ip).changes())
 
 
-def test_older_node_has_no_feed(client, monkeypatch):
-    monkeypatch.setattr("sloop._pool.CHANGE_FEED", 0)
-    with pytest.raises(sloop.ServerError, match="too old to serve the change feed") as raised:
-        next(client.changes())
-    assert (raised.value.code, raised.value.first, raised.value.second) == (wire.NOT_FINALIZED, 4, 3)
-
-
 def test_expired_cursor_is_not_retried():
     error = wire.Reader(wire.U16.pack(51) + bytes(16) + wire.bytes16(b"expired")).error()
     assert isinstance(error, sloop.CursorExpired) and not error.retryable

@@ -125,8 +125,7 @@ pub struct Vote {
 /// The two phases of Paxos.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VoteKind {
-    /// Return the newest register. Answered by [`PeerResponse::Promise`], or like [`PeerRequest::Fetch`] before cluster
-    /// version 2.
+    /// Return the newest register. Answered by [`PeerResponse::Promise`].
     Prepare {
         /// The digest of the proposer's register.
         known: Option<u64>,

@@ -96,8 +96,8 @@ impl Patch {
         }
     }
 
-    /// Whether the patch has no meaning unless a time to live belongs to the key, so that sloop 0.3 rejects it.
-    pub fn needs_key_ttl(&self) -> bool {
+    /// Whether the patch has no meaning unless a time to live belongs to the key.
+    fn needs_key_ttl(&self) -> bool {
         let sets = || self.changes.iter().any(|(_, change)| matches!(change, FieldChange::Set(_)));
         self.ttl == PatchTtl::Clear || (self.options.expiry.is_some() && !sets())
     }

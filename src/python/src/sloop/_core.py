@@ -169,16 +169,12 @@ def _may_have_had_effect(request: Request[Any], response: object) -> bool:
 
 def _missing_feature(request: Request[Any], features: int) -> str | None:
     """Returns what a request needs that a node with these features cannot do."""
-    if request.kind == wire.PATCH and request.mode == wire.CLEAR_TTL and not features & wire.KEY_TTL:
-        return "clear the TTL of a key"
     if request.is_lookup and not features & wire.LOOKUP:
         return "look up a patch"
     if request.kind == wire.PIPELINE and not features & wire.LOOKUP:
         return "run a pipeline"
     if not features & wire.HASHES and request.needs_hashes:
         return "patch a linearizable key, or write on condition that it has a value"
-    if request.kind == wire.CHANGES and not features & wire.CHANGE_FEED:
-        return "serve the change feed"
     return None
 
 
@@ -346,7 +342,7 @@ class Core:
                     call.next_node = None
                     if missing := _missing_feature(call.request, call.connection.session.welcome.features):
                         message = f"the node is too old to {missing}: upgrade all nodes, then finalize the upgrade"
-                        call.response = ServerError(wire.NOT_FINALIZED, 4, 3, message)
+                        call.response = ServerError(wire.NOT_FINALIZED, 5, 4, message)
                         continue
                     groups.setdefault(call.connection, []).append(call)
                     if call.seeks_majority:

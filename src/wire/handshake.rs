@@ -18,7 +18,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::codec::{DecodeError, Reader, Result, put_bytes16, put_text, put_variant, unknown_tag};
 use super::error::{get_error, put_error};
 use crate::limits::MAX_NODE_NAME_BYTES;
-use crate::message::{ClientResponse, Outcome, ReadResult, Reply, ServerError};
+use crate::message::{ClientResponse, Outcome, Reply, ServerError};
 use crate::types::{ClusterId, CoreId, LengthError};
 
 const MAGIC: [u8; 4] = *b"SLOP";
@@ -110,31 +110,33 @@ impl Features {
         self.intersection(required) == required
     }
 
-    /// Returns a response as a client with only these features gets it, or `None` if it needs no change.
+    /// Replaces each reply that a client with these features cannot decode by an error. Returns `None` if it can decode
+    /// them all.
     #[inline]
-    pub fn adapt(self, response: &ClientResponse) -> Option<ClientResponse> {
+    pub fn refuse_unreadable(self, response: &ClientResponse) -> Option<ClientResponse> {
         match response {
-            ClientResponse::Single(outcome) => self.adapt_outcome(outcome).map(ClientResponse::Single),
-            ClientResponse::Batch(outcomes) if outcomes.iter().any(|outcome| self.adapt_outcome(outcome).is_some()) => {
-                let adapted =
-                    outcomes.iter().map(|outcome| self.adapt_outcome(outcome).unwrap_or_else(|| outcome.clone()));
-                Some(ClientResponse::Batch(adapted.collect()))
+            ClientResponse::Single(outcome) => self.refusal(outcome).map(ClientResponse::Single),
+            ClientResponse::Batch(outcomes) if outcomes.iter().any(|outcome| self.refusal(outcome).is_some()) => {
+                let checked = outcomes.iter().map(|outcome| self.refusal(outcome).unwrap_or_else(|| outcome.clone()));
+                Some(ClientResponse::Batch(checked.collect()))
             }
             _ => None,
         }
     }
 
-    fn adapt_outcome(self, outcome: &Outcome) -> Option<Outcome> {
-        match outcome.as_ref().ok()? {
-            reply if !self.contains(Features::FIELDS) && reply.has_fields() => {
-                let reason = "the key has fields, which this client cannot read: upgrade the client to 0.3 or later";
-                Some(Err(ServerError::WrongKeyKind { reason: reason.to_owned() }))
-            }
+    fn refusal(self, outcome: &Outcome) -> Option<Outcome> {
+        let (what, feature) = match outcome.as_ref().ok()? {
+            reply if !self.contains(Features::FIELDS) && reply.has_fields() => ("fields", Features::FIELDS),
             Reply::Read(found) if !self.contains(Features::KEY_TTL) && found.fields_expire_at.is_some() => {
-                Some(Ok(Reply::Read(ReadResult { fields_expire_at: None, ..found.clone() })))
+                ("a TTL for its fields", Features::KEY_TTL)
             }
-            _ => None,
-        }
+            _ => return None,
+        };
+        let reason = format!(
+            "the key has {what}, which this client cannot read without protocol feature {}: update the client library",
+            feature.0
+        );
+        Some(Err(ServerError::WrongKeyKind { reason }))
     }
 }
 
@@ -392,4 +394,44 @@ pub fn get_message<T>(
     }
     let Some(body) = from.get(HEADER_BYTES..found) else { return Ok(None) };
     Ok(Some((get(&mut Reader::new(body))?, found)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::{Field, QuorumReport, ReadResult, Sibling};
+    use crate::types::{ActorId, Dot, Value, WallTime};
+
+    fn read(field: Option<&str>, fields_expire_at: Option<WallTime>) -> Outcome {
+        let field = field.map(|name| Field { name: name.into(), is_counter: false });
+        let dot = Dot { actor: ActorId(1), counter: 1 };
+        let sibling = Sibling { field, dot, value: Value::default(), written_at: WallTime(1), expires_at: None };
+        Ok(Reply::Read(ReadResult {
+            siblings: vec![sibling],
+            context: Bytes::new(),
+            quorum: QuorumReport::default(),
+            fields_expire_at,
+            replica_names: vec![],
+        }))
+    }
+
+    #[test]
+    fn only_replies_that_need_a_missing_feature_are_refused() {
+        let replies = [read(None, None), read(Some("a"), None), read(Some("a"), Some(WallTime(2)))];
+        let batch = ClientResponse::Batch(replies.to_vec());
+        assert_eq!(Features::CLIENT.refuse_unreadable(&batch), None);
+        assert_eq!(Features::default().refuse_unreadable(&ClientResponse::Single(read(None, None))), None);
+
+        for (features, readable, missing) in [(Features::default(), 1, "feature 4"), (Features::FIELDS, 2, "feature 8")]
+        {
+            let Some(ClientResponse::Batch(outcomes)) = features.refuse_unreadable(&batch) else {
+                panic!("{features:?} lacks {missing}");
+            };
+            assert_eq!((&outcomes[..readable], outcomes.len()), (&replies[..readable], replies.len()));
+            for outcome in &outcomes[readable..] {
+                let Err(ServerError::WrongKeyKind { reason }) = outcome else { panic!("{outcome:?}") };
+                assert!(reason.contains(missing), "{reason}");
+            }
+        }
+    }
 }

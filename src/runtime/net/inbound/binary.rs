@@ -99,7 +99,7 @@ impl Connection {
             Protocol::Binary(Binary { features, .. })
                 if !features.contains(Features(Features::FIELDS.0 | Features::KEY_TTL.0)) =>
             {
-                features.adapt(response)
+                features.refuse_unreadable(response)
             }
             _ => None,
         };

@@ -33,7 +33,7 @@ use crate::format::BASE64;
 
 const FORMAT: u32 = 1;
 
-/// The format of `sloop changes` and of incremental backups, which sloop 0.3 must not take for complete dumps.
+/// The format of `sloop changes` and of incremental backups, which are not complete dumps.
 const CHANGES_FORMAT: u32 = 2;
 
 /// How much of an invalid line is searched for the number of a later format.

@@ -3,9 +3,9 @@
 //! Any gzip tool reads them as one file. Each block has its own checksum, so a restore from a stream, which cannot be
 //! verified in advance, still never writes a corrupt value.
 //!
-//! The gzip header of the first block may have a comment, for what older releases should ignore. The comment starts
-//! with its own CRC-32, because that of the block does not cover it. The header's extra field names the cluster. If
-//! that is corrupt, the backup seems to be another cluster's, which does no harm.
+//! The extra field in the gzip header of the first block names the cluster. If that is corrupt, the backup seems to be
+//! another cluster's, which does no harm. In a backup of sloop 0.4, the header may have a comment, which starts with
+//! its own CRC-32, because that of the block does not cover it.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read, Write};
 use std::mem;
@@ -28,15 +28,13 @@ const CLUSTER_SUBFIELD: [u8; 4] = [b'S', b'C', 16, 0];
 pub(super) struct BlockWriter<W> {
     out: Compressor<W>,
     block: Vec<u8>,
-    /// The comment for the next block, which must not contain a zero byte.
-    pub(super) comment: Option<String>,
     /// The cluster that the next block names.
     pub(super) cluster: Option<ClusterId>,
 }
 
 impl<W: Write> BlockWriter<W> {
     pub(super) fn new(out: W) -> BlockWriter<W> {
-        BlockWriter { out: Compressor::new(out), block: vec![], comment: None, cluster: None }
+        BlockWriter { out: Compressor::new(out), block: vec![], cluster: None }
     }
 
     pub(super) fn line(&mut self, text: &str) -> io::Result<()> {
@@ -54,9 +52,6 @@ impl<W: Write> BlockWriter<W> {
 
     fn end_block(&mut self) -> io::Result<()> {
         let mut builder = GzBuilder::new();
-        if let Some(comment) = self.comment.take() {
-            builder = builder.comment(with_checksum(&comment));
-        }
         if let Some(cluster) = self.cluster.take() {
             builder = builder.extra([&CLUSTER_SUBFIELD[..], &cluster.0.to_be_bytes()].concat());
         }

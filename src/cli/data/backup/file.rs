@@ -44,7 +44,7 @@ pub(super) fn open(path: &Path) -> Result<BlockReader<Box<dyn Read + Send>>, Cli
     Ok(BlockReader::new(input(Some(path))?))
 }
 
-/// Reads the header of a backup. The link of a full one is in a gzip comment, which sloop 0.3 ignores.
+/// Reads the header of a backup. A full one of sloop 0.4 has its link in a gzip comment.
 pub(super) fn read_header<R: Read>(backup: BlockReader<R>) -> Result<DumpReader<BlockReader<R>>, CliError> {
     let mut dump = DumpReader::open(backup)?;
     if let Some(comment) = dump.input().comment() {

@@ -218,7 +218,7 @@ impl Create {
         if self.is_strict()
             && let Some(cursor) = Box::pin(changed_keys::current_cursor(client, &manifest.prefix)).await
         {
-            sink.lock().await.blocks.comment = Some(serde_json::to_string(&chain::new_link(cursor, None)?)?);
+            manifest.link = Some(chain::new_link(cursor, None)?);
         }
         sink.lock().await.blocks.line(&dump_format::header(manifest.clone()))?;
         let parts = client.list(manifest.prefix.clone()).strict().split(self.jobs.min(MAX_JOBS)).await?;

@@ -531,8 +531,8 @@ async fn incremental_backup_rejects_unsuitable_parents() {
     create(&client, &full).await.unwrap();
     create_with(&client, &carts, &["--prefix", "cart:"]).await.unwrap();
     create_with(&client, &weak, &["--skip-unreadable"]).await.unwrap();
-    // A backup of a cluster without a change feed has no comment.
-    fs::write(&old, compress(&decompress(&full))).unwrap();
+    // A backup of a cluster without a change feed has no link.
+    fs::write(&old, compress("{\"sloop\":\"dump\",\"format\":1}\n{\"keys\":0}\n")).unwrap();
 
     for (parent, reason) in [(&carts, "has the prefix \"cart:\""), (&weak, "has no cursor"), (&old, "has no cursor")] {
         let error = create_since(&client, &new, parent).await.unwrap_err().message;
@@ -544,19 +544,19 @@ async fn incremental_backup_rejects_unsuitable_parents() {
 }
 
 #[tokio::test]
-async fn full_backup_has_its_link_only_in_a_checked_comment() {
+async fn full_backup_has_its_link_in_the_header_and_the_trailer() {
     let (_node, client) = start_node().await;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("full");
     create(&client, &path).await.unwrap();
     let text = decompress(&path);
-    assert!(text.starts_with(r#"{"sloop":"dump","format":1,"#) && !text.contains("link"), "{text}");
+    assert!(text.starts_with(r#"{"sloop":"dump","format":1,"#), "{text}");
 
-    let cursor = verify(&path).unwrap().manifest.link.unwrap().cursor;
-    let mut bytes = fs::read(&path).unwrap();
-    let index = bytes.windows(cursor.len()).position(|window| window == cursor.as_bytes()).unwrap();
-    bytes[index] ^= 1;
-    assert_eq!(file::verify(BlockReader::new(&bytes[..])).unwrap().manifest.link, None);
+    let mut dump = DumpReader::open(text.as_bytes()).unwrap();
+    let link = dump.manifest.link.clone().expect("the header has a link");
+    assert_eq!(link.parent, None);
+    assert!(dump.next_key().unwrap().is_none());
+    assert_eq!(dump.manifest.link, Some(link));
 }
 
 #[test]
@@ -567,11 +567,14 @@ fn chain_format_is_stable() {
     let Contents { keys, manifest } = file::verify(BlockReader::new(&compress(text)[..])).unwrap();
     assert_eq!(dump_format::trailer(keys, manifest), text.lines().last().unwrap());
 
-    let mut full =
-        flate2::GzBuilder::new().comment(r#"6c03c0c4 {"id":"1","cursor":"a"}"#).write(vec![], Default::default());
-    full.write_all(GOLDEN.as_bytes()).unwrap();
-    let link = file::verify(BlockReader::new(&full.finish().unwrap()[..])).unwrap().manifest.link;
-    assert_eq!(link, Some(Link { id: "1".into(), cursor: "a".into(), parent: None }));
+    let link_of = |comment: &str| {
+        let mut full = flate2::GzBuilder::new().comment(comment).write(vec![], Default::default());
+        full.write_all(GOLDEN.as_bytes()).unwrap();
+        file::verify(BlockReader::new(&full.finish().unwrap()[..])).unwrap().manifest.link
+    };
+    let link = Link { id: "1".into(), cursor: "a".into(), parent: None };
+    assert_eq!(link_of(r#"6c03c0c4 {"id":"1","cursor":"a"}"#), Some(link));
+    assert_eq!(link_of(r#"6c03c0c4 {"id":"1","cursor":"b"}"#), None, "the comment is corrupt");
 }
 
 #[tokio::test]

@@ -13,27 +13,33 @@ mod verdict;
 mod waiters;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_SIBLINGS, MIN_RETRY_AGE};
 use sloop_wire::message::{
-    Change, ContextError, Delete, Edit, Get, Outcome, Put, ReadResult, Reply, Request, RequestOptions, ServerError,
-    WriteMode, WriteResult,
+    Change, ContextError, Delete, Edit, Get, Outcome, Put, ReadResult, Refusal, Reply, Request, RequestOptions,
+    ServerError, WriteMode, WriteResult,
 };
-use sloop_wire::ring::{Ring, ShardMap};
-use sloop_wire::types::{CoreId, Dot, NodeId, OperationId, Value};
+use sloop_wire::ring::{Partition, Ring, ShardMap};
+use sloop_wire::types::{CoreId, Dot, Key, NodeId, OperationId, Value};
 
 use super::*;
 use crate::causality::dedup::ReplacedOperation;
 use crate::causality::deletion::QueuePage;
 use crate::causality::{CausalHistory, Context, ContextKey, DotRange, Replacement, Version, VersionSet};
-use crate::ids::ClusterVersion;
 use crate::ids::RequestId;
+use crate::ids::{ClusterVersion, LoadId};
+use crate::io::arrival::Arrival;
 use crate::io::scan::Scanner;
-use crate::io::store::Uncached;
-use crate::io::{Append, Cached, Hint, Mutation};
+use crate::io::store::{AdmissionError, Uncached};
+use crate::io::tenant::Tenant;
+use crate::io::{Append, Cached, Hint, Mutation, Unreadable};
 use crate::limits::{DEDUP_WINDOW, MAX_PENDING_REQUESTS, MAX_PENDING_WRITE_BYTES};
 use crate::merkle::MerkleTrees;
+use crate::peer::{GcRequest, GcStep, PeerRequest};
+use crate::state::continuations::{InFlight, RpcPurpose};
+use crate::state::key_queues::KeyVersions;
 
 /// The part of a [`Harness`] that the shard reads directly. Without `cache`, every key is a cache miss.
 struct Memory<'a> {

@@ -12,7 +12,7 @@ use crate::harness::{TIMEOUT, eventually_within, sleep};
 use crate::machine::runtime;
 use crate::settings::{seed, seeded_rng, setting};
 
-/// The peer frame kinds (replication/codec/peer.rs) of Merkle tree comparisons. `ALL_FRAMES` covers all requests and
+/// The peer frame kinds (replication/codec/peer/) of Merkle tree comparisons. `ALL_FRAMES` covers all requests and
 /// responses.
 const COMPARISONS: RangeInclusive<u8> = 0x25..=0x25;
 const ALL_FRAMES: [RangeInclusive<u8>; 2] = [0x20..=0x28, 0xa0..=0xff];

@@ -489,7 +489,9 @@ fn every_target_is_tested() {
 #[test]
 fn every_model_has_a_tier() {
     let script = fs::read_to_string(format!("{ROOT}/.ci/run")).expect(".ci/run exists");
-    let models: Vec<File> = files().into_iter().filter(|file| file.is_under(&["src/tools/models/"])).collect();
+    let is_program = |file: &File| !file.is_rust() || file.text.contains("\nfn main(");
+    let mut models = files();
+    models.retain(|file| file.is_under(&["src/tools/models/"]) && is_program(file));
     assert!(!models.is_empty(), "src/tools/models has no files");
     for model in models {
         assert!(script.contains(&model.path), ".ci/run does not run {}", model.path);

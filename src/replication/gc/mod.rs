@@ -76,7 +76,7 @@
 //! proposal of a higher rank that does not build on it. Reads would find the key absent after the purge, and the rival
 //! could be chosen later. But a rival is a stale copy. If every replica still holds the register at its fence, no rival
 //! is stored or can arrive, and every later proposal builds on the register or on the floor. A check before the fence
-//! would not be enough (`CheckedBeforeFence` in src/tools/models/linearizable.rs).
+//! would not be enough (`CheckedBeforeFence` in src/tools/models/linearizable/scenarios.rs).
 
 mod cleanup_report;
 mod clock;

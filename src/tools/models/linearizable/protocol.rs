@@ -1,331 +1,13 @@
-//! An exhaustive model of linearizable keys (docs/internals/paxos.md): one key, three acceptors, two proposers.
-//!
-//! ```sh
-//! rustc --edition 2024 -O linearizable.rs
-//! ./linearizable scenarios    # the protocol: no scenario may break linearizability
-//! ./linearizable mutants      # each planted mistake must break it
-//! ./linearizable NAME         # one scenario, or one mutant with its shortest trace
-//! ```
-//! The check sees only what clients see. After each reply, it searches for an order of the operations that respects
-//! real time, explains all replies, applies each operation at most once, and has ascending revisions.
-//!
-//! The network. An acceptor handles a request at any time or never. The proposer acts on the votes at any later time or
-//! never. Each register that was ever proposed can reach each node at any time, any number of times: this stands for
-//! hints, anti-entropy, cleanup, and accepts that arrive late or lose their response. In the scenarios with quorum
-//! reads, a late accept is also a step of its own, because it leaves a vote that a read may count.
-//!
-//! Reductions, which are argued and not checked. A register reaches a node just before a step looks at that node. A
-//! prepare is one step with its first vote. A round ends with the vote that completes its quorum, unless forgetting or
-//! garbage collection can come between; the catch-up stands for a prepare that ends late. A prepare whose response is
-//! lost can only prevent steps, and is left out. The scenario `unreduced` has only the first of these reductions.
-//!
-//! Left out: liveness and timing; two quorum reads at once; several keys; five acceptors; two layout changes, or two
-//! rival layouts; the pages of a copy (it is one step here); the messages of garbage collection's drain and fence (one
-//! step here); a proposer's own promise that is not durable yet. States are compared by 64-bit hashes.
+//! The steps that nodes can take.
 
-use std::collections::{HashSet, VecDeque};
-use std::fmt::Arguments;
-use std::hash::{Hash, Hasher};
-
-use {Mutant::*, Op::*};
-
-/// A set of nodes, one bit each.
-type Nodes = u8;
-const A: Nodes = 1;
-const B: Nodes = 2;
-const C: Nodes = 4;
-const D: Nodes = 8;
-const NAME: [char; 4] = ['A', 'B', 'C', 'D'];
-
-/// The epoch times 64, and a number that is unique within the epoch. 0 is no ballot.
-type Ballot = u8;
-/// An index into `World::proposed`. It is also the register's sequence number. 0 is a key that is not stored.
-type Id = u8;
-
-/// The value 0 means that the key has no value. So `Cas(0, v)` is a put-if-absent, and `Lease(v)` is one with a ttl.
-#[derive(Clone, Copy, PartialEq, Debug)]
-enum Op { Get, Add, Delete, Cas(u8, u8), Lease(u8) }
-
-/// `Found` and `Written` have a value and a revision.
-#[derive(Clone, Copy, PartialEq, Hash, Debug, Default)]
-enum Reply { #[default] Unknown, Found(u8, u8), Written(u8, u8), Refused }
-
-/// The state of the key. Operations are numbered from 1, in any order of arrival: the number stands for a wrong clock.
-#[derive(Clone, Copy, PartialEq, Hash, Default)]
-struct Register {
-    ballot: Ballot,
-    value: u8,
-    has_ttl: bool,
-    revision: u8,
-    /// The last operation of each writer with its reply, the newest first.
-    results: [(u8, Reply); 2],
-    /// The highest operation that was evicted from `results`.
-    forgotten: u8,
-}
-
-#[derive(Clone, Copy, PartialEq, Hash, Debug, Default)]
-enum Phase { #[default] Idle, Prepare, Accept }
-
-/// One try of an operation; `op` 0 is none.
-#[derive(Clone, Copy, PartialEq, Hash, Debug, Default)]
-struct Try { op: u8, is_retry: bool }
-
-#[derive(Clone, Copy, Hash, Default)]
-struct Round {
-    phase: Phase,
-    batch: [Try; 2],
-    replies: [Reply; 2],
-    votes: Nodes,
-    /// Prepare: the highest register of the votes. Accept: the proposal.
-    register: Id,
-    /// Whether the votes had different registers. Only mutants look at this.
-    differ: bool,
-    /// Whether garbage collection has to wait for this round.
-    is_old: bool,
-}
-
-/// A read without the proposer; `op` 0 is none.
-#[derive(Clone, Copy, Hash, Default)]
-struct QuorumRead { op: u8, at: usize, register: Id, stage: u8, confirmed: Nodes }
-
-#[derive(Clone, Copy, Hash, Default)]
-struct Node {
-    promise: Ballot,
-    /// The highest revision and operation of the tombstones that garbage collection may have dropped.
-    floor: (u8, u8),
-    held: Id,
-    /// What the disk has, while the node's own proposal is not durable.
-    on_disk: Option<Id>,
-    /// 0: the old layout. 1: steps Write and Transfer. 2: step Read and later. 3: the old layout again, after a
-    /// cancellation, or with PrepareInOneLayout the end of the change.
-    stage: u8,
-    transfer_from: Nodes,
-    /// The node does not vote or propose until this is empty.
-    recover_from: Nodes,
-    ballot: Ballot,
-    /// Whether the own copy includes what a majority held when it promised `ballot`.
-    is_prepared: bool,
-    round: Round,
-}
-
-#[derive(Clone, Copy, Hash, Default)]
-struct World {
-    nodes: [Node; 4],
-    proposed: [Register; 7],
-    proposals: u8,
-    /// Who has voted for each register. A copy names its voter, and may return to that node after it has forgotten.
-    voters: [Nodes; 7],
-    read: QuorumRead,
-    ballots: [Ballot; 4],
-    /// What clients have seen, by operation. `after` has the operations that were answered before this one began.
-    replies: [Reply; 5],
-    after: [u8; 5],
-    tried: u8,
-    retried: u8,
-    retries: u8,
-    crashes: u8,
-    has_forgotten: bool,
-    is_disk_lost: bool,
-    /// Garbage collection: the tombstone, who has agreed, and the registers that the fence keeps out.
-    tombstone: Id,
-    agreed: Nodes,
-    /// Only `CheckedBeforeFence` makes the drain a separate step from the fence.
-    is_drained: bool,
-    is_fenced: bool,
-    fenced_out: u8,
-    is_broken: bool,
-}
-
-/// The bounds of one search.
-#[derive(Clone, Copy)]
-struct Scenario {
-    name: &'static str,
-    ops: &'static [Op],
-    /// The first operations belong to one writer; each other one has a writer of its own.
-    of_one_writer: u8,
-    /// Whether the key begins with the value 1, which two of three acceptors hold.
-    has_value: bool,
-    /// Whether that value expires.
-    has_ttl: bool,
-    proposers: Nodes,
-    ballots: usize,
-    retries: u8,
-    results: usize,
-    batches: bool,
-    is_unreduced: bool,
-    crashes: u8,
-    /// One of these nodes loses the partition, or starts from an old image.
-    may_forget: Nodes,
-    old: Nodes,
-    new: Nodes,
-    /// The change neither waits for this node nor copies from it. The node may go on, and never hears of the change.
-    removed: Nodes,
-    /// The removed node has lost its disk, and D is the same node with an empty disk.
-    loses_disk: bool,
-    /// The change is cancelled, so no node reaches step Read. layout_change.py checks that the two exclude each other.
-    cancels: bool,
-    collects: bool,
-    quorum_reads: bool,
-    mutant: Mutant,
-}
-
-const PLAIN: Scenario = Scenario {
-    name: "", ops: &[Add, Cas(0, 5), Get], of_one_writer: 0, has_value: false, proposers: A | B, ballots: 3,
-    retries: 0, results: 2, batches: false, is_unreduced: false, crashes: 0, may_forget: 0, old: A | B | C,
-    new: A | B | C, removed: 0, loses_disk: false, cancels: false, collects: false, quorum_reads: false,
-    has_ttl: false, mutant: Correct,
-};
-const MOVE: Scenario = Scenario { new: B | C | D, proposers: A | C, ..PLAIN };
-const CANCEL: Scenario = Scenario { cancels: true, ballots: 2, ..MOVE };
-const COLLECT: Scenario = Scenario { has_value: true, collects: true, ..PLAIN };
-const EXPIRE: Scenario = Scenario { has_ttl: true, ..COLLECT };
-const READ: Scenario = Scenario { ops: &[Add, Get, Get], quorum_reads: true, ballots: 2, ..PLAIN };
-
-const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "crash", ops: &[Add, Cas(0, 5), Get, Get], crashes: 1, ..PLAIN },
-    Scenario { name: "unreduced", is_unreduced: true, crashes: 1, ..PLAIN },
-    Scenario { name: "batch", ops: &[Cas(0, 1), Cas(1, 5), Get], batches: true, retries: 1, ..PLAIN },
-    Scenario { name: "retry", ops: &[Add, Add, Get], retries: 1, results: 1, ..PLAIN },
-    Scenario { name: "writer", ops: &[Add, Add, Add], of_one_writer: 2, retries: 1, results: 1, ..PLAIN },
-    Scenario { name: "lock", ops: &[Cas(0, 2), Delete, Get], has_value: true, retries: 1, ..PLAIN },
-    Scenario { name: "lease", ops: &[Lease(1), Lease(2), Get, Get], ..PLAIN },
-    Scenario { name: "grow", old: A, ..PLAIN },
-    Scenario { name: "lost-disk", new: A | B | D, removed: C, loses_disk: true, ..PLAIN },
-    Scenario { name: "remove", removed: A, ..MOVE },
-    Scenario { name: "move", ballots: 2, ..MOVE },
-    Scenario { name: "move-epochs", ops: &[Add, Cas(0, 5)], ..MOVE },
-    Scenario { name: "forget", may_forget: A | B | C, crashes: 1, ..PLAIN },
-    Scenario { name: "collect", ops: &[Delete, Add, Get, Get], crashes: 1, ..COLLECT },
-    Scenario { name: "collect-retry", ops: &[Delete, Add, Get], retries: 1, ballots: 2, ..COLLECT },
-    Scenario { name: "collect-forget", ops: &[Delete, Add], may_forget: B | C, ..COLLECT },
-    Scenario { name: "collect-move", ops: &[Delete, Add], new: B | C | D, proposers: A | D, ..COLLECT },
-    Scenario { name: "expire", ops: &[Get, Add, Get, Get], crashes: 1, ..EXPIRE },
-    Scenario { name: "expire-retry", ops: &[Lease(2), Get, Get], retries: 1, ballots: 2, ..EXPIRE },
-    Scenario { name: "expire-forget", ops: &[Get, Add, Get], may_forget: B | C, ballots: 2, ..EXPIRE },
-    Scenario { name: "expire-read", ops: &[Get, Get, Get], quorum_reads: true, ballots: 2, ..EXPIRE },
-    Scenario { name: "move-forget-b", ops: &[Add, Add], may_forget: B, ballots: 2, ..MOVE },
-    Scenario { name: "move-forget-d", ops: &[Add, Add], may_forget: D, ballots: 2, ..MOVE },
-    Scenario { name: "cancel", ..CANCEL },
-    Scenario { name: "cancel-epochs", ops: &[Add, Cas(0, 5)], ballots: 3, ..CANCEL },
-    Scenario { name: "cancel-forget", ops: &[Add, Add], may_forget: B, ..CANCEL },
-    Scenario { name: "cancel-read", ops: &[Add, Get, Get], quorum_reads: true, ..CANCEL },
-    Scenario { name: "read", ops: &[Add, Cas(0, 5), Get, Get], ballots: 3, crashes: 1, ..READ },
-    Scenario { name: "read-lease", ops: &[Lease(1), Lease(2), Get, Get], ..READ },
-    Scenario { name: "read-forget", may_forget: A | B | C, crashes: 1, ..READ },
-    Scenario { name: "read-move", new: B | C | D, proposers: A | C, ..READ },
-    Scenario { name: "read-remove", new: B | C | D, proposers: A | C, removed: A, ..READ },
-    Scenario { name: "read-grow", old: A, ..READ },
-    Scenario { name: "read-collect", ops: &[Delete, Add, Get, Get], has_value: true, collects: true, ..READ },
-];
-
-#[derive(Clone, Copy, PartialEq, Debug)]
-enum Mutant {
-    Correct,
-    /// A crash forgets the promise.
-    PromiseNotDurable,
-    /// An accept is a merge: it does not look at the promise.
-    AcceptIsMerge,
-    /// The proposer answers a read from its own copy, without a round.
-    ReadOwnCopy,
-    /// A register counts as chosen if a majority holds it.
-    MajorityIsChosen,
-    /// A register counts as chosen if all replicas hold it.
-    AllIsChosen,
-    /// A refusal is sent without a rewrite of the register that it depends on.
-    RefusalNotRewritten,
-    /// A rewrite sends the register with its old ballot.
-    RewriteKeepsBallot,
-    /// A rewrite changes the revision.
-    RewriteNewRevision,
-    /// The ballot goes on after a round has timed out.
-    TimeoutKeepsBallot,
-    /// The proposer has promises for the partition, and so trusts its own copy of each key.
-    BaseUnprepared,
-    /// An operation that the register no longer lists counts as new.
-    EvictedIsNew,
-    /// The refusal of a retry is not recorded.
-    RefusalNotRecorded,
-    /// An expired value is hidden from readers, as with ordinary keys, and nothing is written.
-    ExpiryOnRead,
-    /// A prepare asks the layout of the reads, and ballots have the number of the newest layout.
-    PrepareInOneLayout,
-    /// During a change, a majority of the old layout is enough.
-    OldMajority,
-    /// An acceptor votes for a proposer that has an older layout.
-    StaleLayout,
-    /// A new replica copies from one old replica.
-    OneSource,
-    /// Ballots do not begin with the epoch.
-    BallotWithoutEpoch,
-    /// A node with a new disk votes in place of its old disk.
-    NewDiskVotes,
-    /// A node that has forgotten votes at once.
-    NoRecovery,
-    /// Recovery copies registers and no promises.
-    RecoveryWithoutPromise,
-    /// Recovery copies what is durable, and does not wait for what is appended.
-    RecoveryWithoutBarrier,
-    /// In step Read, recovery copies from the new replicas only.
-    RecoveryFromReadLayout,
-    /// Recovery does not start again when a layout change is complete.
-    RecoveryNotRestarted,
-    /// A majority counts without the proposer's own durable copy.
-    OwnVoteNotNeeded,
-    /// The fence of garbage collection refuses merges only.
-    AcceptNotFenced,
-    /// Garbage collection does not wait for the rounds of proposers.
-    RoundNotDrained,
-    /// The replicas confirm that they still hold the dead register when they have drained, rather than at their fence.
-    CheckedBeforeFence,
-    /// A replica agrees to collect an expired value, but keeps that value.
-    ValueNotDropped,
-    /// Garbage collection leaves no floor.
-    NoFloor,
-    /// A transfer does not copy the floor.
-    TransferWithoutFloor,
-    /// A node starts from an image that is older than a garbage collection.
-    ImageBeforeCollection,
-    /// A quorum read counts a copy that came by repair.
-    CopyIsVote,
-    /// A quorum read continues although its node has lost the register. A node that is not a replica would do the same.
-    ReaderWithoutCopy,
-    /// A quorum read counts a node that has not recovered.
-    ReadBeforeRecovery,
-    /// A quorum read counts a node that is in a later epoch.
-    ReadInOldEpoch,
-    /// A change is cancelled although a node has reached step Read.
-    CancelAfterRead,
-}
-
-/// Each mutant, the scenario that catches it, and how many of its operations and ballots that takes.
-const MUTANTS: &[(Mutant, &str, usize, usize)] = &[
-    (PromiseNotDurable, "crash", 2, 2), (AcceptIsMerge, "crash", 2, 2), (ReadOwnCopy, "crash", 3, 2),
-    (MajorityIsChosen, "crash", 4, 3), (RewriteKeepsBallot, "crash", 4, 3), (RewriteNewRevision, "crash", 3, 2),
-    (TimeoutKeepsBallot, "crash", 4, 2), (BaseUnprepared, "crash", 2, 2), (RefusalNotRewritten, "crash", 3, 3),
-    (RefusalNotRecorded, "lock", 2, 2), (EvictedIsNew, "retry", 2, 1), (ExpiryOnRead, "lease", 4, 1),
-    (PrepareInOneLayout, "move", 2, 2), (OldMajority, "move", 2, 2), (OneSource, "move", 2, 2),
-    (BallotWithoutEpoch, "move", 3, 2), (StaleLayout, "remove", 2, 2), (NewDiskVotes, "lost-disk", 2, 2),
-    (NoRecovery, "forget", 2, 2), (RecoveryWithoutPromise, "forget", 2, 2), (RecoveryWithoutBarrier, "forget", 2, 2),
-    (OwnVoteNotNeeded, "forget", 2, 2), (RecoveryNotRestarted, "move-forget-d", 2, 2),
-    (AcceptNotFenced, "collect", 3, 1), (ValueNotDropped, "expire", 3, 2), (CheckedBeforeFence, "expire", 4, 3),
-    (RoundNotDrained, "collect", 3, 2), (CheckedBeforeFence, "collect", 4, 3), (NoFloor, "collect-retry", 2, 1),
-    (ImageBeforeCollection, "collect-forget", 2, 2), (TransferWithoutFloor, "collect-move", 2, 2),
-    (AllIsChosen, "crash", 4, 3), (RecoveryFromReadLayout, "move-forget-d", 2, 2),
-    (CopyIsVote, "read", 4, 2), (ReaderWithoutCopy, "read-forget", 3, 2), (ReadBeforeRecovery, "read-forget", 2, 1),
-    (ReadInOldEpoch, "read-remove", 2, 1), (CancelAfterRead, "cancel", 2, 2),
-];
-
-/// Takes each next world, with the words for the step that leads there.
-type Next<'a> = &'a mut dyn FnMut(&World, Arguments);
-
-fn each(set: u8) -> impl Iterator<Item = usize> {
-    (0..8).filter(move |at| set >> at & 1 == 1)
-}
+use super::specification::outcome;
+use super::specification::Spec;
+use super::*;
 
 // ---- Layouts and quorums ----
 
 impl Scenario {
-    fn is(&self, mutant: Mutant) -> bool {
+    pub(super) fn is(&self, mutant: Mutant) -> bool {
         self.mutant == mutant
     }
 
@@ -381,7 +63,7 @@ impl World {
         promise.max(if s.is(PrepareInOneLayout) { self.proposed[held as usize].ballot } else { 0 })
     }
 
-    fn is_alive(&self, s: &Scenario, at: usize) -> bool {
+    pub(super) fn is_alive(&self, s: &Scenario, at: usize) -> bool {
         !(self.is_disk_lost && s.removed >> at & 1 == 1)
     }
 
@@ -413,7 +95,7 @@ impl World {
     }
 
     /// Takes a step that looks at a node's copy: as the copy is, and after each register that repair can bring.
-    fn after_repair(&self, s: &Scenario, at: usize, next: Next, step: impl Fn(&World, Next)) {
+    pub(super) fn after_repair(&self, s: &Scenario, at: usize, next: Next, step: impl Fn(&World, Next)) {
         step(self, next);
         let node = &self.nodes[at];
         for id in (1..=self.proposals).filter(|id| self.higher(node.held, *id) != node.held) {
@@ -426,7 +108,7 @@ impl World {
         }
     }
 
-    fn promise_late(&self, at: usize, next: Next) {
+    pub(super) fn promise_late(&self, at: usize, next: Next) {
         for ballot in self.ballots.into_iter().filter(|ballot| self.nodes[at].promise < *ballot) {
             let mut w = *self;
             w.nodes[at].promise = ballot;
@@ -501,7 +183,7 @@ impl World {
     }
 
     /// A proposer begins a round: in its ballot, or in a new one of any rank above its own promise.
-    fn begin(&self, s: &Scenario, at: usize, next: Next) {
+    pub(super) fn begin(&self, s: &Scenario, at: usize, next: Next) {
         let node = self.nodes[at];
         let read_layout = s.layouts(node.stage, Phase::Prepare)[0];
         let is_mirrored = s.old == s.new && !s.has_value && self.ballots[0] == 0 && 1 << at == B;
@@ -549,7 +231,7 @@ impl World {
     }
 
     /// The next step of a round: a vote, or its end.
-    fn advance(&self, s: &Scenario, at: usize, next: Next) {
+    pub(super) fn advance(&self, s: &Scenario, at: usize, next: Next) {
         let has_quorum = |w: &World| s.is_quorum(&w.nodes[at], w.nodes[at].round.votes | 1 << at);
         let Round { phase, batch: [first, _], .. } = self.nodes[at].round;
         let (is_prepare, is_read) = (phase == Phase::Prepare, first.op != 0 && s.ops[first.op as usize - 1] == Get);
@@ -618,7 +300,7 @@ impl World {
     }
 
     /// The proposer has a majority, with its own durable vote in it.
-    fn finish(&self, s: &Scenario, at: usize, next: Next) {
+    pub(super) fn finish(&self, s: &Scenario, at: usize, next: Next) {
         let (mut w, node) = (*self, self.nodes[at]);
         if node.round.phase == Phase::Accept {
             if !s.is_quorum(&node, node.round.votes | 1 << at) {
@@ -664,7 +346,7 @@ impl World {
     }
 
     /// An acceptor votes for a proposal whose round may have ended.
-    fn accept_late(&self, s: &Scenario, at: usize, next: Next) {
+    pub(super) fn accept_late(&self, s: &Scenario, at: usize, next: Next) {
         let node = self.nodes[at];
         for id in (1..=self.proposals).filter(|id| self.higher(node.held, *id) != node.held) {
             let ballot = self.proposed[id as usize].ballot;
@@ -680,7 +362,7 @@ impl World {
     }
 
     /// A replica begins to read its own copy, or confirms that of the reader. A read that fails stays unanswered.
-    fn read(&self, s: &Scenario, at: usize, next: Next) {
+    pub(super) fn read(&self, s: &Scenario, at: usize, next: Next) {
         let Node { held, stage, recover_from, .. } = self.nodes[at];
         if recover_from != 0 && !s.is(ReadBeforeRecovery) {
             return;
@@ -721,7 +403,7 @@ impl World {
 // ---- Faults, layout changes, garbage collection ----
 
 impl World {
-    fn fail(&self, s: &Scenario, at: usize, next: Next) {
+    pub(super) fn fail(&self, s: &Scenario, at: usize, next: Next) {
         let node = self.nodes[at];
         if self.crashes < s.crashes && (node.on_disk.is_some() || s.is(PromiseNotDurable)) {
             let mut w = *self;
@@ -799,7 +481,7 @@ impl World {
         *floor = (floor.0.max(revision), floor.1.max(op));
     }
 
-    fn change_layout(&self, s: &Scenario, at: usize, next: Next) {
+    pub(super) fn change_layout(&self, s: &Scenario, at: usize, next: Next) {
         let (node, awaited) = (self.nodes[at], (s.old | s.new) & !s.removed);
         if s.old == s.new || awaited >> at & 1 == 0 {
             return;
@@ -849,7 +531,7 @@ impl World {
     }
 
     /// One round of garbage collection, before any layout change.
-    fn collect(&self, s: &Scenario, at: usize, next: Next) {
+    pub(super) fn collect(&self, s: &Scenario, at: usize, next: Next) {
         let (mut w, node, bit) = (*self, self.nodes[at], 1 << at);
         let register = self.proposed[node.held as usize];
         if node.stage != 0 || s.old & bit == 0 || node.recover_from != 0 {
@@ -890,164 +572,6 @@ impl World {
     }
 }
 
-// ---- The specification: one copy of the key, one operation at a time ----
-
-/// The value after a write; `None` if the write is refused.
-fn outcome(op: Op, value: u8) -> Option<u8> {
-    match op {
-        Get => None,
-        Add => Some(value + 1),
-        Delete => Some(0),
-        Cas(from, to) => (value == from).then_some(to),
-        Lease(to) => (value == 0).then_some(to),
-    }
-}
-
-/// After a write without a reply, `revision` is only a lower bound.
-#[derive(Clone, Copy)]
-struct Spec { value: u8, has_ttl: bool, revision: u8, is_exact: bool }
-
-impl World {
-    fn answered(&self) -> u8 {
-        (1..5).filter(|op| self.replies[*op] != Reply::Unknown).fold(0, |all, op| all | 1 << op)
-    }
-
-    /// Whether the operations beyond `done` have an order that explains their replies.
-    fn is_explained(&self, s: &Scenario, done: u8, key: Spec) -> bool {
-        let continues_with = |op: usize| {
-            let (kind, reply) = (s.ops[op - 1], self.replies[op]);
-            let has_ttl = matches!(kind, Lease(_));
-            let after = match (reply, outcome(kind, key.value)) {
-                (Reply::Found(0, _), _) => (key.value == 0).then_some(key),
-                (Reply::Found(value, revision), _) => {
-                    let fits = revision == key.revision || (!key.is_exact && key.revision < revision);
-                    (value == key.value && fits).then_some(Spec { revision, is_exact: true, ..key })
-                }
-                (Reply::Written(value, revision), Some(expected)) => {
-                    let fits = value == expected && key.revision < revision;
-                    fits.then_some(Spec { value, has_ttl, revision, is_exact: true })
-                }
-                (Reply::Refused, None) => Some(key),
-                (Reply::Unknown, Some(value)) => {
-                    Some(Spec { value, has_ttl, revision: key.revision + 1, is_exact: false })
-                }
-                _ => None,
-            };
-            self.after[op] & !done == 0 && after.is_some_and(|after| self.is_explained(s, done | 1 << op, after))
-        };
-        self.answered() & !done == 0
-            || each((self.tried | self.retried) & !done).any(continues_with)
-            || (key.has_ttl && self.is_explained(s, done, Spec { value: 0, has_ttl: false, ..key }))
-    }
-}
-
-// ---- The search ----
-
-impl World {
-    fn first(s: &Scenario) -> World {
-        let mut w = World::default();
-        for at in each(s.new & !s.old) {
-            (w.nodes[at].stage, w.nodes[at].transfer_from) = (1, s.old & !s.removed);
-        }
-        if s.has_value {
-            (w.proposed[1], w.proposals) = (Register { ballot: 1, value: 1, revision: 1, ..Register::default() }, 1);
-            each(A | C).for_each(|at| (w.nodes[at].held, w.nodes[at].promise) = (1, 1));
-            w.voters[1] = A | C;
-            w.proposed[1].has_ttl = s.has_ttl;
-        }
-        w
-    }
-
-    fn steps(&self, s: &Scenario, next: Next) {
-        let has_tries = self.tried.count_ones() < s.ops.len() as u32 || self.retries < s.retries;
-        if !has_tries && self.read.op == 0 && self.nodes.iter().all(|node| node.round.batch[0].op == 0) {
-            return;
-        }
-        for at in each(s.old | s.new).filter(|at| self.is_alive(s, *at)) {
-            if has_tries {
-                self.begin(s, at, next);
-            }
-            if self.nodes[at].round.phase != Phase::Idle {
-                self.advance(s, at, next);
-            }
-            if s.is_unreduced {
-                self.promise_late(at, next);
-            }
-            if s.quorum_reads {
-                self.accept_late(s, at, next);
-                self.after_repair(s, at, next, |w, next| w.read(s, at, next));
-            }
-            self.fail(s, at, next);
-            self.change_layout(s, at, next);
-            if s.collects {
-                self.after_repair(s, at, next, |w, next| w.collect(s, at, next));
-            }
-        }
-    }
-}
-
-/// Visits every world. Returns their number, the number of those in which every operation has its reply, and the steps
-/// to a broken world if there is one. Breadth first, these steps are the fewest; depth first takes less memory.
-fn search(s: &Scenario, is_breadth_first: bool) -> (usize, usize, Option<Vec<String>>) {
-    let mut seen = HashSet::new();
-    let (mut parents, mut complete) = (vec![(0u32, 0u16)], 0);
-    let mut open = VecDeque::from([(World::first(s), 0u32)]);
-    while let Some((world, mut index)) = if is_breadth_first { open.pop_front() } else { open.pop_back() } {
-        if world.is_broken {
-            let (mut choices, mut world, mut trace) = (vec![], World::first(s), vec![]);
-            while index != 0 {
-                choices.push(parents[index as usize].1);
-                index = parents[index as usize].0;
-            }
-            for choice in choices.into_iter().rev() {
-                let mut all = vec![];
-                world.steps(s, &mut |next, words| all.push((*next, words.to_string())));
-                world = all[choice as usize].0;
-                trace.push(all.swap_remove(choice as usize).1);
-            }
-            return (parents.len(), complete, Some(trace));
-        }
-        complete += usize::from(world.answered().count_ones() as usize == s.ops.len());
-        let mut choice = 0;
-        world.steps(s, &mut |next, _| {
-            let mut hash = Bytes([0; 512], 0);
-            next.hash(&mut hash);
-            if seen.insert(hash.finish()) {
-                open.push_back((*next, parents.len() as u32));
-                parents.push((index, choice));
-            }
-            choice += 1;
-        });
-    }
-    (parents.len(), complete, None)
-}
-
-fn main() {
-    let wanted = std::env::args().nth(1).expect("scenarios, mutants, or the name of one");
-    let scenario = |name| *SCENARIOS.iter().find(|s| s.name == name).expect("a scenario of this name");
-    let mutants = MUTANTS.iter().map(|&(mutant, name, ops, ballots)| {
-        Scenario { mutant, ops: &scenario(name).ops[..ops], ballots, ..scenario(name) }
-    });
-    let (mut runs, mut failures) = (0, 0);
-    for s in SCENARIOS.iter().copied().chain(mutants) {
-        let (group, name) = match s.mutant {
-            Correct => ("scenarios", s.name.to_owned()),
-            mutant => ("mutants", format!("{mutant:?}")),
-        };
-        if wanted != group && wanted != name {
-            continue;
-        }
-        let (states, complete, trace) = search(&s, wanted == name && !s.is(Correct));
-        match &trace {
-            None => println!("{name:24} holds in {states} states; {complete} of them have all replies"),
-            Some(trace) => println!("{name:24} breaks after {} steps in {} ({states} states)", trace.len(), s.name),
-        }
-        trace.iter().flatten().filter(|_| wanted == name || s.is(Correct)).for_each(|step| println!("    {step}"));
-        (runs, failures) = (runs + 1, failures + usize::from(s.is(Correct) != trace.is_none()));
-    }
-    std::process::exit(i32::from(runs == 0 || 0 < failures));
-}
-
 /// The words for a batch in a trace.
 struct Batch<'a>(&'a Scenario, [Try; 2]);
 
@@ -1058,25 +582,6 @@ impl std::fmt::Display for Batch<'_> {
         }
         self.1.iter().filter(|one| one.op != 0).try_for_each(|Try { op, is_retry }| {
             write!(f, " {:?}#{op}{}", self.0.ops[*op as usize - 1], if *is_retry { " (retry)" } else { "" })
-        })
-    }
-}
-
-/// A fast hash. Each field of a world fits into a byte.
-struct Bytes([u8; 512], usize);
-
-impl Hasher for Bytes {
-    fn write(&mut self, bytes: &[u8]) {
-        self.0[self.1..][..bytes.len()].copy_from_slice(bytes);
-        self.1 += bytes.len();
-    }
-    fn write_usize(&mut self, small: usize) {
-        self.write_u8(small as u8);
-    }
-    fn finish(&self) -> u64 {
-        self.0.as_chunks::<8>().0[..self.1.div_ceil(8)].iter().fold(0, |hash, word| {
-            let product = u128::from(hash ^ u64::from_le_bytes(*word) ^ 0xa076_1d64_78bd_642f) * 0xe703_7ed1_a0b4_28db;
-            product as u64 ^ (product >> 64) as u64
         })
     }
 }

@@ -62,3 +62,33 @@ impl LayoutChangeProgress {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use sloop_wire::types::{ActorId, CoreId, Now};
+
+    use super::*;
+    use crate::causality::ContextKey;
+    use crate::ring::{LayoutChange, ReplicationConfig, View};
+    use crate::state::config::ShardConfig;
+
+    #[test]
+    fn full_disk_gives_up_its_change_log_instead_of_gathering() {
+        let [mut view, ..] = View::three_nodes(ReplicationConfig::default());
+        let (current, pending) = (Arc::clone(&view.layout), Arc::clone(&view.layout));
+        view.change =
+            Some(Arc::new(LayoutChange { current, pending, step: ChangeStep::Gather, has_transferred: true }));
+        let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
+        let mut state = ShardState::new(Now::default(), config);
+        let mut progress = LayoutChangeProgress::default();
+        progress.enter_step(&state);
+        progress.report(&mut state, false);
+        assert!(state.effects.is_empty());
+
+        state.throttle.is_disk_full = true;
+        progress.report(&mut state, false);
+        assert!(matches!(state.effects[..], [Effect::DiscardChangeLog, Effect::StepCompleted { .. }]));
+    }
+}

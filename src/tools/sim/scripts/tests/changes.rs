@@ -96,8 +96,8 @@ fn change_ends_only_once_the_old_replicas_have_a_sloppy_write() {
     check(
         "cluster nodes=4 hints=off
          > cut replica1 from replica2 replica3
-         > put k 1 at replica1 -> written
          > cut spare1 from replica2 replica3
+         > put k 1 at replica1 -> written
          > admin leave replica2 at replica1
          > admin commit at replica1
          > stored k at replica2 -> nothing
@@ -105,24 +105,8 @@ fn change_ends_only_once_the_old_replicas_have_a_sloppy_write() {
          > wait until replica2 is at gather
          > pause the membership of replica2
          > wait 2s
-         > stored k at replica2 -> 1",
-    );
-}
-
-#[test]
-fn node_joins_beside_a_full_disk_that_lacks_a_write() {
-    check(
-        "cluster nodes=3
-         > fill the disk of replica2
-         > put k 1 at replica1 -> written
-         > put k 2 at replica1 -> written
-         > join new1 by replica1
-         > wait 1s
-         > admin weight new1 8 at replica1
-         > admin commit at replica1
-         > wait 10s
-         > step at replica1 -> no change
-         > stored k at new1 -> 2",
+         > stored k at replica2 -> 1
+         > stored k at replica3 -> 1",
     );
 }
 

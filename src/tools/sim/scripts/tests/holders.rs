@@ -51,9 +51,14 @@ fn collection_waits_for_a_dead_former_replica() {
         "cluster nodes=12 grace=1s partitions=1
          > wait until cleaned up
          > put k 1 at replica1
-         > cut replica3 from replica2
          > admin leave replica3 at replica1
-         > admin commit at replica1
+         > admin commit at replica1 at once
+         > wait until replica3 is at gather
+         > pause the membership of replica3
+         > wait 300ms
+         > cut replica3 from replica2
+         > resume replica3
+         > wait 1s
          > wait until cleaned up
          > kill replica3
          > heal

@@ -81,7 +81,7 @@ fn listing_has_the_values_on_which_the_replicas_agree() {
             "cluster linearizable
 > put {key} 1 at replica1 -> written
 > wait 100ms
-> list {key} values at replica2 -> listed \"{key}\" with found 1"
+> list {key} values q=3 at replica2 -> listed \"{key}\" with found 1"
         ));
     }
 }

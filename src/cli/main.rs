@@ -4,7 +4,7 @@ use std::ffi::c_long;
 use std::process::ExitCode;
 
 /// The allocator. During a memtable flush, the I/O thread frees entries that a worker allocated one by one. With
-/// glibc's arenas, that pattern causes lock contention and fragmentation (docs/internals/performance-log.md).
+/// glibc's arenas, that pattern causes lock contention and fragmentation.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,8 +1,8 @@
 //! The front-end threads, which serve HTTP and run the handshakes of all ports.
 //!
 //! Each has its own single-threaded Tokio runtime, and a connection stays on one thread. The threads of a work-stealing
-//! runtime would share locks for timers and wakeups, and could not divide their time between tenants without another
-//! (docs/internals/performance-log.md, "Multiple cores").
+//! runtime would share locks for timers and wakeups, and could not divide their time between tenants without another.
+//! They also spread the load unevenly.
 
 use std::future::pending;
 use std::io;

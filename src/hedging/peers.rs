@@ -4,7 +4,8 @@
 //! Health is tracked per core, so that a slow core cannot hide in its node's average. A replica is healthy, slow or
 //! unresponsive. Latency differences between healthy replicas at the same distance are ignored, or else all
 //! coordinators would herd to the same replica and make it slow. All replicas share one hedge delay, which is therefore
-//! known after the first few reads, however large the cluster is.
+//! known after the first few reads, however large the cluster is. Reading all partitions from one peer would batch
+//! better, but raise the p99 and the number of hedges.
 //!
 //! All times here exclude the round trips to distant nodes, so that distance is not mistaken for failure.
 

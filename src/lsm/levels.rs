@@ -4,6 +4,8 @@
 //! whole levels, as in the original LSM tree (O'Neil et al., 1996, §3.4), which writes less than merging a few tables
 //! at a time. Target sizes are derived from the last level, like RocksDB's dynamic level sizes, and level 0 skips the
 //! levels that are too small for it. The number of levels in use therefore follows the ratio of a tree to its flushes.
+//!
+//! Tiering the middle levels would write less, but listings would have to read many more files.
 
 use std::cmp::Reverse;
 

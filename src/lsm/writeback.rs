@@ -2,7 +2,7 @@
 //!
 //! fjall buffers a whole file in the page cache and then fsyncs it, and group commits queue behind that burst. The
 //! thread that writes a file therefore syncs it as it grows, like RocksDB with `strict_bytes_per_sync`. It waits for
-//! each sync, so it cannot get ahead of a slow disk.
+//! each sync, so it cannot get ahead of a slow disk, as it would if another thread did the syncs.
 
 use std::fs::{self, File};
 use std::io;

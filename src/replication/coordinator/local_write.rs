@@ -1,8 +1,8 @@
 //! A write whose version has been appended to the coordinator's WAL.
 //!
 //! If the coordinator is the only replica (N = 1), the write only waits for the fsync and skips all quorum bookkeeping,
-//! which speeds up pipelined writes on a single node (docs/internals/performance-log.md). Otherwise, or if the layout
-//! changes in the meantime, it is replicated (`replicate.rs`).
+//! which speeds up pipelined writes on a single node. Otherwise, or if the layout changes in the meantime, it is
+//! replicated (`replicate.rs`).
 
 use std::mem;
 use std::ops::Range;

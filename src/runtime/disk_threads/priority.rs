@@ -1,9 +1,10 @@
 //! Thread priorities, for machines with more busy threads than CPUs.
 //!
 //! If a worker shares its CPU with compaction and flushes, the scheduler preempts it for several milliseconds at a
-//! time, which dominates p99 latency (docs/internals/performance-log.md). Linux has a nice value per thread, and any
-//! thread may raise its own. Background work is not starved: flushes and merges that have fallen behind run at the
-//! normal priority.
+//! time, which dominates p99 latency. Linux has a nice value per thread, and any thread may raise its own. Background
+//! work is not starved: flushes and merges that have fallen behind run at the normal priority.
+//!
+//! Workers use neither `SCHED_BATCH` nor `sched_yield`, with which they would wait behind compaction.
 
 use std::thread::{self, Builder};
 

@@ -1,8 +1,8 @@
 //! A worker's epoll set, which reports the sockets that are ready.
 //!
 //! glommio polls a socket for every read, which costs a ring entry, a completion and a wake-up per request. With many
-//! connections, that costs more than the requests themselves (docs/internals/performance-log.md). So each worker
-//! registers its sockets once in an edge-triggered epoll set, and one call per iteration reports all of them.
+//! connections, that costs more than the requests themselves. So each worker registers its sockets once in an
+//! edge-triggered epoll set, and one call per iteration reports all of them.
 //!
 //! A timerfd, the worker's [`Notifier`] and the executor's completion queues are in the set too, so the worker waits
 //! for everything with one system call.

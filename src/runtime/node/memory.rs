@@ -30,8 +30,8 @@ const MAX_QUEUE_BYTES: u64 = 64 * MIB;
 const MAX_REQUEST_BYTES: u64 = 32 * MIB;
 
 /// WAL size at which a worker starts a flush. A longer WAL lets one flush absorb more overwrites of the same key.
-/// Recovery replays at most twice this much unless flushes have failed, which took up to 3.1 s on one busy core
-/// (docs/internals/performance-log.md, "Storage").
+/// Recovery replays at most twice this much unless flushes have failed, so a longer WAL would slow it down, and it
+/// would save little CPU time.
 const FLUSH_WAL_BYTES: u64 = 64 * MIB;
 
 /// Maximum size of a WAL segment. The WAL has up to two more segments than it needs, so larger ones waste disk space.

@@ -6,6 +6,10 @@
 //! The event loop does all the waiting: it blocks the thread in `epoll_wait`, which also reports completed disk I/O.
 //! It lets the executor poll only when there is I/O to submit or to collect, so the executor never sleeps, and the
 //! other tasks cannot use its timers.
+//!
+//! Nothing is held back to form larger batches. Delaying commits helps some loads as much as it hurts others, and a
+//! delayed message would count as the peer's latency. A blocking `pwrite` on this thread would save CPU time, but lower
+//! the throughput. `benches/compare/syscalls.py` counts the system calls of a request.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::fs;

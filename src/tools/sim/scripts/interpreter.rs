@@ -447,6 +447,7 @@ fn config(settings: &[&str]) -> RunConfig {
         max_queue_bytes: 2 << 20,
         max_memtable_bytes: 4 << 20,
         dedup_capacity: AMPLE_DEDUP_CAPACITY,
+        flush_age: time("flush", calm.store.flush_age),
         ..calm.store
     };
     RunConfig {

@@ -5,7 +5,7 @@
 //! ```text
 //! # What the script shows.
 //! cluster nodes=4               first command; also n=3 r=2 w=2, grace=3s (for tombstones), anti-entropy=1s,
-//!                               hints=off (except for hints that count towards W), hint-bytes=N
+//!                               hints=off (except for hints that count towards W), hint-bytes=N, flush=60s
 //! cluster rtt=80ms,180ms,240ms  regions a, b and c, with round trips a-b, a-c and b-c; also regions=2, mbit=50
 //! cluster linearizable          the script is about the key `=k` rather than `k`
 //! > put =k 1 at replica1        also: if-revision / if-unchanged (as the client last saw it), if-absent, if-absent

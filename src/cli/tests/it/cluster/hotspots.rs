@@ -36,8 +36,9 @@ fn hotspots_are_reported_according_to_permissions() {
         for written in client.put_many((0..200).map(|id| (format!("cache:{TAG},\"id\":{id}}}"), "v"))).await {
             written.unwrap();
         }
-        for _ in 0..10 {
-            client.get_many(["secret:1", "secret:1", "secret:1", "cart:1"].repeat(50)).await;
+        // A batch would merge the gets of a key.
+        for key in ["secret:1", "secret:1", "secret:1", "cart:1"].repeat(500) {
+            client.get(key).await.unwrap();
         }
     });
 

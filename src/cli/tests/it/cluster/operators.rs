@@ -89,7 +89,9 @@ fn node_failures_show_in_metrics_and_listings() {
 fn early_quorum_failure_names_the_node_that_is_down() {
     let mut cluster = TestCluster::new(3, &[]);
     cluster.kill(2);
-    cluster.wait_for_liveness();
+    let knows_it =
+        |index| cluster.status(index)["nodes"].as_array().unwrap().iter().any(|node| node["liveness"] == "down");
+    eventually("n2 is down, and not only suspect", || (0..2).all(knows_it));
     let get = cluster.sloop(0, &["get", "k", "--quorum", "3"]);
     get.expect_error(5, "2 of 3 required replicas are available").expect_error(5, "These nodes are down: n2");
     let put = cluster.sloop(0, &["put", "k", "v", "--quorum", "3"]);

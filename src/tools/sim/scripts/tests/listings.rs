@@ -76,12 +76,13 @@ fn strict_listing_does_not_rely_on_the_clock() {
 
 #[test]
 fn listing_has_the_values_on_which_the_replicas_agree() {
+    // The simulator flushes even so small a register apart from its value, which a listing then leaves to a get.
     for key in ["k", "=k"] {
         check(&format!(
-            "cluster linearizable
+            "cluster linearizable flush=60s
 > put {key} 1 at replica1 -> written
 > wait 100ms
-> list {key} values q=3 at replica2 -> listed \"{key}\" with found 1"
+> list {key} values at replica2 -> listed \"{key}\" with found 1"
         ));
     }
 }

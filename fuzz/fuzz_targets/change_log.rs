@@ -104,7 +104,7 @@ fuzz_target!(|data: &[u8]| {
             }
             _ => {
                 let from = LogPosition { offset: argument.into(), ..node.position };
-                node.log.read(&LogQuery { prefix: Bytes::new(), from: Some(from), max_bytes: u32::MAX });
+                let _ = node.log.read(&LogQuery { prefix: Bytes::new(), from: Some(from), max_bytes: u32::MAX });
             }
         }
     }

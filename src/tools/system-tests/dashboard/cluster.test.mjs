@@ -225,7 +225,7 @@ test('a node that joins gets its share', SLOW, async () => {
   await page.tab.keyboard.press('1')
   const addresses = ['--listen', `127.0.0.1:${PORT + 30}`, '--http', `127.0.0.1:${PORT + 31}`]
   const rest = ['--join', `127.0.0.1:${PORT}`, '--auto-join', '--cores', '1', '--no-pin', '--memory', '128MiB']
-  run('serve', '--name', 'n4', '--data-dir', join(directory, 'n4'), ...addresses, ...rest)
+  run('serve', '--name', 'n4', '--data-dir', join(directory, 'n4'), ...addresses, ...rest, '--change-retention', '24h')
   await page.until("/n4 joined/.test($('.events')?.textContent)")
   await page.until(`${headline('Healthy')} && $('.why').textContent.startsWith('4 nodes are up')`, 90000)
   assert.doesNotMatch(await page.tab.textContent('.events'), /came back/)

@@ -155,7 +155,13 @@ impl Pool {
             PoolCommand::Connect(to) => self.open(to),
             PoolCommand::RefreshRing => self.schedule_refresh(),
             PoolCommand::FailOver(node) => self.fail_over(node),
-            PoolCommand::Search(search) => self.searches.push(search),
+            PoolCommand::Search(search) => {
+                // A node can refuse a new client's first write before the timer has started to fetch the ring.
+                if self.table.topology.is_none() && Instant::now() >= self.next_refresh {
+                    self.refresh_ring();
+                }
+                self.searches.push(search);
+            }
             PoolCommand::Prefer(node) => {
                 let target = self.table.connections.keys().find(|target| target.node == node);
                 self.table.default_target = target.copied().or(self.table.default_target);

@@ -51,7 +51,7 @@ from .errors import (
     Unavailable,
 )
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 __all__ = [
     "DEFAULT_PORT",

@@ -151,20 +151,21 @@ impl Tree {
     }
 }
 
-/// Moves each keyspace that cannot be opened out of the closed store in `path`, to the path that `destination` returns.
-/// [`Lsm::open`] then replaces its tree with an empty one. Returns whether any keyspace was moved.
+/// Moves each keyspace that cannot be opened out of the closed store in `path`, to the path that `destination` returns
+/// for its directory and its error. [`Lsm::open`] then replaces its tree with an empty one. Returns whether any
+/// keyspace was moved.
 ///
 /// # Errors
-/// Fails on an I/O error, or if fjall's list of keyspaces is corrupt.
+/// Fails on an I/O error, if `destination` fails, or if fjall's list of keyspaces is corrupt.
 pub fn move_unopenable_trees<E: From<LsmError>>(
     path: &Path,
-    mut destination: impl FnMut() -> Result<PathBuf, E>,
+    mut destination: impl FnMut(&Path, &LsmError) -> Result<PathBuf, E>,
 ) -> Result<bool, E> {
     let mut has_moved = false;
     for dir in manifest::check_store(path)? {
         match manifest::check_tree(path, &dir).and_then(|()| internals::try_open(&dir)) {
             Err(error) if error.is_corruption() => {
-                let to = destination()?;
+                let to = destination(&dir, &error)?;
                 tracing::error!(%error, moved_to = %to.display(), "cannot open a tree: replacing it with an empty one");
                 // fjall still lists the keyspace. A file in its place keeps a new, empty one from getting its ID.
                 let moved = fs::rename(&dir, &to)

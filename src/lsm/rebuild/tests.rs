@@ -202,7 +202,7 @@ fn unopenable_tree_is_replaced_and_stays_incomplete() {
     fs::File::options().write(true).open(&table).unwrap().set_len(100).unwrap();
 
     assert!(open().err().unwrap().is_corruption());
-    assert!(move_unopenable_trees(dir.path(), || Ok::<_, LsmError>(kept.path().join("tree"))).unwrap());
+    assert!(move_unopenable_trees(dir.path(), |_, _| Ok::<_, LsmError>(kept.path().join("tree"))).unwrap());
     drop(open().unwrap());
     let lsm = open().unwrap();
     assert_eq!(lsm.incomplete_trees(), [TreeId(1)]);

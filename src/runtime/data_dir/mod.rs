@@ -5,6 +5,7 @@
 //! node      the node's identity (`node_file.rs`); replaced atomically, by rename
 //! wal/      the segments of the write-ahead logs
 //! wal-heads the header of the newest segment of each log (`wal_heads.rs`)
+//! wal-ends  how far each log is known to be durable (`wal_ends.rs`)
 //! lsm/      the LSM trees (fjall)
 //! cluster   the member table and the layouts (`cluster_file.rs`); replaced like `node`
 //! ballast   disk space reserved for recovery (`lsm/space.rs`)
@@ -18,6 +19,7 @@ pub mod cluster_file;
 pub mod corruption;
 mod migration;
 mod node_file;
+pub(crate) mod wal_ends;
 pub(crate) mod wal_heads;
 
 use std::fs::{self, File, OpenOptions};
@@ -132,6 +134,7 @@ const FIRST_BOOT_FILES: &[&str] = &[
     "cluster",
     "cluster.tmp",
     "ballast",
+    wal_ends::FILE,
     "wal-heads",
     "lost+found",
 ];

@@ -108,6 +108,12 @@ pub enum StartError {
     DataDir(#[from] DataDirError),
     #[error(transparent)]
     Lsm(#[from] LsmError),
+    /// A tree cannot be opened, and no other replica could restore it.
+    #[error(
+        "{cause}. No other node has the keys in {tree}: put its original files back, or give those keys up \
+         (docs/operating/recover.md)"
+    )]
+    OnlyCopy { tree: PathBuf, cause: String },
     #[error("cannot access {path}: {cause}")]
     Segment { path: PathBuf, cause: io::Error },
     #[error("{dir}: {cause}. Put the named file back, or treat the disk as lost (docs/operating/recover.md)")]
@@ -159,6 +165,12 @@ pub enum Mismatch {
         .found.0, .last.0
     )]
     TruncatedLog { log: LogId, found: Lsn, last: Lsn },
+    /// A WAL ends before a record that the `wal-ends` file knows to have been durable. `segment` is its newest.
+    #[error(
+        "log of {log} ends at record {}, but wal-ends says that record {} was durable: wal/{segment} is corrupt or old",
+        .found.0, .durable.0
+    )]
+    LostTail { log: LogId, segment: SegmentId, found: Lsn, durable: Lsn },
     /// The newest segment of a WAL is gone.
     #[error("log of {log} lacks its end: the newest segment in wal is missing, corrupt or old")]
     MissingHead { log: LogId },

@@ -31,6 +31,7 @@ use self::launch::{WorkerThread, start_executors};
 use self::memory::MemoryBudget;
 use self::recovery::{Recovered, open};
 use crate::clock::Clock;
+use crate::data_dir::wal_ends::WalEnds;
 use crate::data_dir::{DataDir, NodeIdentity};
 use crate::disk_threads::change_log::ChangeLogHandle;
 use crate::disk_threads::compaction::{Compactor, CompactorConfig};
@@ -149,6 +150,7 @@ impl Node {
         };
         let compactor = Compactor::start(compactor).map_err(StartError::Thread)?;
         let monitor = DirectoryMonitor::start(&data_dir, Arc::clone(&heartbeats)).map_err(StartError::Thread)?;
+        let wal_ends = WalEnds::start(&data_dir, config.cores).map_err(StartError::Thread)?;
         let change_log = change_log.zip(config.change_retention);
         let change_log = change_log.map(|(log, retention)| ChangeLogHandle::start(log, retention, clock, lsm.space()));
         let change_log = change_log.transpose().map_err(StartError::Thread)?;
@@ -246,6 +248,7 @@ impl Node {
                 inbox,
                 wal_dir: wal_dir.clone(),
                 wal_heads: node.data_dir.wal_heads_path(),
+                wal_ends: wal_ends.clone(),
                 disk_delay: config.disk_delay.clone(),
                 last_segment: Arc::clone(&segment_counter),
                 heartbeats: Arc::clone(&node.heartbeats),

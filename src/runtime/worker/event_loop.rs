@@ -33,6 +33,7 @@ use super::schedule::TickSchedule;
 use super::tasks::{Tasks, current_waker};
 use super::{Phase, Worker, WorkerParts};
 use crate::data_dir::ShutdownState;
+use crate::data_dir::wal_ends::WalEnds;
 use crate::entropy;
 use crate::io::{Backend, IoState};
 use crate::metrics::heartbeat::Heartbeats;
@@ -59,6 +60,7 @@ pub struct WorkerSetup {
     /// The directory of the WAL segments.
     pub wal_dir: PathBuf,
     pub wal_heads: PathBuf,
+    pub wal_ends: WalEnds,
     /// A file that holds an artificial delay for each WAL write, in milliseconds, for experiments with slow disks.
     pub disk_delay: Option<PathBuf>,
     /// The highest segment number that any worker has used.
@@ -130,7 +132,7 @@ pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poll
     // The watchdog gets a task of its own, so that the event loop notices each wake-up and has the executor handle it.
     tasks.spawn::<B>(async move { heartbeats.register_waker(id, current_waker().await) });
     let writer = WalWriter::new(this.backend.clone(), &setup.wal_dir);
-    tasks.spawn::<B>(this.clone().run_wal_writer(writer, setup.wal_heads, setup.disk_delay));
+    tasks.spawn::<B>(this.clone().run_wal_writer(writer, setup.wal_heads, setup.wal_ends, setup.disk_delay));
     tasks.spawn::<B>(this.clone().run_segment_allocator(setup.wal_dir, setup.last_segment));
     let timers = Timers { schedule: TickSchedule::default(), swept_at: Instant(0), idle_timeout: setup.idle_timeout };
     this.serve(Rc::new(tasks), setup.inbox, timers, &setup.drain_results).await;
@@ -326,7 +328,13 @@ impl<B: Backend> EventLoop<B> {
     /// Runs group commit without a timer: each write starts when the previous one has completed, and takes all queued
     /// records. Segments are opened with `O_DSYNC`, so a write includes its fsync. The responses for one write are sent
     /// while the disk is busy with the next. An idle writer deletes the segments that the WAL no longer needs.
-    async fn run_wal_writer(self, mut writer: WalWriter<B>, wal_heads: PathBuf, disk_delay: Option<PathBuf>) {
+    async fn run_wal_writer(
+        self,
+        mut writer: WalWriter<B>,
+        wal_heads: PathBuf,
+        wal_ends: WalEnds,
+        disk_delay: Option<PathBuf>,
+    ) {
         let wal_signal = Rc::clone(&self.worker.borrow().wal_signal);
         loop {
             let delay = self.worker.borrow_mut().engine().write_delay();
@@ -372,6 +380,7 @@ impl<B: Backend> EventLoop<B> {
                 Ok(()) => {
                     let elapsed = worker.instant().since(started_at);
                     worker.on_written(write, elapsed);
+                    wal_ends.advance(self.id, worker.engine().durable_lsn());
                     self.heartbeats.record_append(self.id);
                 }
                 Err(error) => {

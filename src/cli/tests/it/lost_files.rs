@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::harness::{Exit, NodeBuilder, TestNode, copy_dir, eventually, list_files, unbase64};
+use crate::torture::corrupt_block::largest_table;
 
 const FLAGS: &[&str] = &["--cores", "1", "--memory", "96MiB", "--partitions", "16", "--change-retention", "1h"];
 const KEYS: usize = 24;
@@ -44,10 +45,14 @@ fn read(node: &TestNode, round: usize) -> bool {
     is_complete
 }
 
-/// Returns the contents of all tables and blob files, wherever they are.
-fn stored_data(dir: &Path) -> BTreeSet<Vec<u8>> {
-    let is_data = |path: &&PathBuf| ["tables", "blobs"].iter().any(|kind| path.parent().unwrap().ends_with(kind));
-    list_files(dir).iter().filter(is_data).map(|path| fs::read(path).unwrap()).collect()
+/// Waits until the `wal-ends` file covers all writes so far. Its first change may have been under way before the last.
+fn wait_for_wal_ends(builder: &NodeBuilder, node: &TestNode) {
+    let contents = || fs::read(builder.data_dir().join("wal-ends")).unwrap();
+    for _ in 0..2 {
+        let before = contents();
+        node.put("fence", "v");
+        eventually("the end of the log is recorded", || contents() != before);
+    }
 }
 
 /// A node's final data directory, and copies of it from earlier times.
@@ -81,10 +86,8 @@ impl History {
         write(&node, 3);
         node.flush();
         write(&node, LAST_ROUND);
-        if !stop(node).status.success() {
-            // A log that lacks only its last commits is what a crash before those commits would have left.
-            fs::remove_dir_all(same_boot.join("wal")).unwrap();
-        }
+        wait_for_wal_ends(&builder, &node);
+        stop(node);
         History { last: copy("last"), earlier: vec![first_boot, same_boot], builder }
     }
 
@@ -105,10 +108,15 @@ impl History {
         names.len()
     }
 
+    /// Replaces the node's directory with the final one.
+    fn reset(&self) {
+        fs::remove_dir_all(self.builder.data_dir()).unwrap();
+        copy_dir(&self.last, &self.builder.data_dir());
+    }
+
     fn check_fault(&self, name: &Path, contents: Option<Vec<u8>>) {
+        self.reset();
         let dir = self.builder.data_dir();
-        fs::remove_dir_all(&dir).unwrap();
-        copy_dir(&self.last, &dir);
         let path = dir.join(name);
         contents.map_or_else(|| fs::remove_file(&path), |bytes| fs::write(&path, bytes)).unwrap();
 
@@ -119,16 +127,7 @@ impl History {
             fs::copy(self.last.join(name), &path).unwrap();
             self.builder.start_with(FLAGS)
         });
-        if dir.join("lsm-damaged").exists() {
-            // Other replicas would restore the tree. Without any, its keys are unavailable.
-            assert!(is_in_tree(name));
-            read(&node, LAST_ROUND);
-            node.kill();
-            let mut data = stored_data(&self.last.join(name.iter().take(3).collect::<PathBuf>()));
-            data.remove(&fs::read(self.last.join(name)).unwrap());
-            assert!(data.is_subset(&stored_data(&dir.join("lsm-damaged"))), "a table or blob file was deleted");
-            return;
-        }
+        assert!(!dir.join("lsm-damaged").exists());
         assert!(read(&node, LAST_ROUND));
         if !is_in_tree(name) {
             write(&node, LAST_ROUND + 1);
@@ -160,6 +159,55 @@ fn file_of_a_tree_is_lost() {
     let history = History::record(TestNode::kill);
     assert!(list_files(&history.last).iter().any(|path| path.parent().unwrap().ends_with("blobs")));
     assert!(history.check_files(is_in_tree) >= 40);
+}
+
+#[test]
+fn corrupt_last_commit_prevents_startup_until_it_is_given_up() {
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(FLAGS);
+    node.put("k", "first value");
+    wait_for_wal_ends(&builder, &node);
+    node.put("k", "second value");
+    wait_for_wal_ends(&builder, &node);
+    node.kill();
+    // Later commits would vouch for this one, so they are erased too.
+    let find = |path: PathBuf| {
+        let bytes = fs::read(&path).unwrap();
+        let offset = bytes.windows(12).position(|window| window == b"second value")?;
+        Some((path, bytes, offset))
+    };
+    let (path, mut bytes, offset) = list_files(&builder.data_dir().join("wal")).into_iter().find_map(find).unwrap();
+    bytes[offset..].fill(0);
+    fs::write(&path, bytes).unwrap();
+
+    for _ in 0..2 {
+        let stderr = builder.expect_failure(FLAGS).stderr;
+        assert!(stderr.contains(&format!("wal/{} is corrupt or old", path.file_name().unwrap().display())), "{stderr}");
+    }
+    fs::remove_file(builder.data_dir().join("wal-ends")).unwrap();
+    assert_eq!(builder.start_with(FLAGS).values("k"), ["first value"]);
+}
+
+#[test]
+fn only_copy_of_a_tree_stays_until_it_is_given_up() {
+    let history = History::record(TestNode::kill);
+    let dir = history.builder.data_dir();
+    let table = largest_table(&dir);
+    let tree = table.ancestors().nth(2).unwrap();
+    let current = tree.join("current");
+    history.check_fault(current.strip_prefix(&dir).unwrap(), None);
+
+    history.reset();
+    fs::remove_file(&current).unwrap();
+    let contents = || BTreeSet::from_iter(list_files(tree).into_iter().map(|path| (fs::read(&path).unwrap(), path)));
+    let before = contents();
+    let stderr = history.builder.expect_failure(FLAGS).stderr;
+    assert!(stderr.contains("No other node has the keys in"), "{stderr}");
+    assert!(contents() == before && !dir.join("damage").exists());
+
+    fs::rename(tree, dir.with_file_name("given-up")).unwrap();
+    fs::write(tree, "").unwrap();
+    assert!(!read(&history.builder.start_with(FLAGS), LAST_ROUND));
 }
 
 #[test]

@@ -165,7 +165,11 @@ fn corrupt_wal_error_names_the_file() {
     bytes[record] ^= 1;
     fs::write(&segment, bytes).unwrap();
 
-    assert_startup_fails(&builder, &["--cores", "1"], &[segment.file_name().unwrap().to_str().unwrap(), "corrupt"]);
+    assert_startup_fails(
+        &builder,
+        &["--cores", "1"],
+        &[segment.file_name().unwrap().to_str().unwrap(), "corrupt at byte"],
+    );
 }
 
 /// A missing part of the data directory must prevent startup, or the node would serve incomplete data.

@@ -7,7 +7,7 @@ use sloop_store::wal::segment::SegmentHeader;
 use sloop_wire::types::CoreId;
 
 use crate::data_dir::corruption::Corruption;
-use crate::data_dir::{DataDir, DataDirError, cluster_file, wal_heads};
+use crate::data_dir::{DataDir, DataDirError, cluster_file, wal_ends, wal_heads};
 use crate::node::config::Mismatch;
 
 /// Compares the files of a directory with each other, given the first blocks of the segments of its `open` WALs, and
@@ -42,10 +42,24 @@ pub(super) fn find_mismatch(
         }
     }
 
-    let headers: Vec<_> = open.iter().filter_map(|segment| SegmentHeader::read(&segment.bytes).ok()).collect();
+    let newest_segment = |log: LogId| {
+        let headers = open.iter().filter_map(|segment| Some((SegmentHeader::read(&segment.bytes).ok()?, segment.id)));
+        headers.filter(|(header, _)| header.log == log).map(|(header, id)| (header.index, id)).max()
+    };
     for SegmentHeader { log, index, .. } in wal_heads::read(&data_dir.wal_heads_path())? {
-        if !log_ends.is_closed(log) && !headers.iter().any(|header| header.log == log && header.index >= index) {
+        if !log_ends.is_closed(log) && newest_segment(log).is_none_or(|(newest, _)| newest < index) {
             return Ok(Some(Mismatch::MissingHead { log }));
+        }
+    }
+
+    for (core, durable) in (0..).map(CoreId).zip(wal_ends::read(data_dir)?) {
+        let log = LogId { start: boot_count, core };
+        let found = log_ends.position(log);
+        if found < durable && !log_ends.is_closed(log) {
+            return Ok(Some(match newest_segment(log) {
+                Some((_, segment)) => Mismatch::LostTail { log, segment, found, durable },
+                None => Mismatch::MissingHead { log },
+            }));
         }
     }
 

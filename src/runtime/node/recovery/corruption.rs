@@ -2,6 +2,7 @@
 //! while the node serves (docs/internals/corruption.md).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use sloop_lsm::{Lsm, LsmError, Tree, move_unopenable_trees};
 use sloop_replication::causality::AcceptorRecord;
@@ -12,20 +13,30 @@ use sloop_store::wal::SegmentFile;
 use sloop_store::wal::segment::SegmentHeader;
 use sloop_wire::ring::{Partition, Ring};
 
-use crate::data_dir::DataDir;
 use crate::data_dir::corruption::{Corruption, new_kept_tree_path};
+use crate::data_dir::{DataDir, cluster_file};
 use crate::node::config::StartError;
 use crate::node::memory::MemoryBudget;
 
-/// Opens the store. A tree that cannot be opened is moved aside, and replaced with an empty one.
+/// Opens the store. A tree that cannot be opened is replaced with an empty one, if other replicas can restore it.
 pub(super) fn open_store(data_dir: &DataDir, memory: &MemoryBudget) -> Result<Lsm, StartError> {
     let path = data_dir.lsm_dir();
     let open = || Lsm::open(&path, data_dir.tree_map(), memory.block_cache_bytes, memory.filter_bytes);
-    let destination = || new_kept_tree_path(data_dir.path()).map_err(StartError::from);
+    let destination = |tree: &Path, cause: &LsmError| keep_unopenable_tree(data_dir, tree, cause);
     match open() {
         Err(error) if error.is_corruption() && move_unopenable_trees(&path, destination)? => Ok(open()?),
         result => Ok(result?),
     }
+}
+
+/// Returns the path to which an unopenable tree moves. Fails if its keys have no other replica: the move cannot be
+/// undone, whereas the operator may still find the original file.
+fn keep_unopenable_tree(data_dir: &DataDir, tree: &Path, cause: &LsmError) -> Result<PathBuf, StartError> {
+    let layout = cluster_file::read(data_dir.path())?.and_then(|state| state.layout);
+    if layout.is_none_or(|layout| layout.replica_count() == 1) {
+        return Err(StartError::OnlyCopy { tree: tree.to_owned(), cause: cause.to_string() });
+    }
+    Ok(new_kept_tree_path(data_dir.path())?)
 }
 
 /// Records that recovery cannot reconstruct these partitions.

@@ -1,7 +1,7 @@
 //! Flips one bit in a file of a stopped node. The node must either return the correct values, or name the corrupt file
 //! and say what to do. It must never return a wrong value, lose a value silently, or panic.
 //!
-//! Only the last write before the kill may be lost, because no later record confirms that it was durable
+//! Only the last write before the kill may be lost, because nothing may confirm yet that it was durable
 //! (docs/internals/storage.md, "Log replay").
 
 use std::collections::BTreeMap;
@@ -171,7 +171,7 @@ fn wal_bit_flip_is_harmless_or_reported() {
         let (file, used) = &segments[rng.index(segments.len())];
         Flip { file: file.clone(), offset: rng.index(*used), bit: rng.index(8) as u8 }
     });
-    check_flips(&data, flips, &["wal", ".seg", "byte", "corrupt", "reat the disk as lost"]);
+    check_flips(&data, flips, &["wal", ".seg", "corrupt", "reat the disk as lost"]);
 }
 
 #[test]

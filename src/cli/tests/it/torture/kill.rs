@@ -112,7 +112,9 @@ fn checker_detects_a_zeroed_wal() {
     for segment in list_files(&builder.data_dir().join("wal")) {
         fs::write(&segment, vec![0; fs::metadata(&segment).unwrap().len() as usize]).unwrap();
     }
-    fs::remove_file(builder.data_dir().join("wal-heads")).unwrap();
+    for evidence in ["wal-ends", "wal-heads"] {
+        fs::remove_file(builder.data_dir().join(evidence)).unwrap();
+    }
     let node = builder.start();
     read_all(&mut recorder, node.addr, 0);
     let violations = check(recorder.history());

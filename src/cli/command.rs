@@ -3,11 +3,15 @@
 use std::fmt::Display;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::Value as Json;
 use tokio::runtime::Builder;
 
 use super::terminal;
+
+/// How often a long-running command reports its progress.
+pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The buffered standard output of a command.
 #[derive(Debug, Default)]

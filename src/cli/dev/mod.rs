@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
@@ -26,14 +25,11 @@ use tokio::time::{Instant, sleep};
 pub(crate) use self::plan::Dev;
 use self::plan::Plan;
 use super::cluster::status::summary;
-use super::command::{CliError, CommandOutput, block_on, print_stdout};
+use super::command::{CliError, CommandOutput, PROGRESS_INTERVAL, block_on, print_stdout};
 use super::format::shell_quote;
 use super::http::{AdminClient, GET_TIMEOUT, POLL_INTERVAL};
 use super::signals::StopSignals;
 use super::wait::poll_cluster;
-
-/// How often `sloop dev` prints what it is waiting for.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Dev {
     pub(crate) fn run(self) -> Result<CommandOutput, CliError> {

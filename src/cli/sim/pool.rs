@@ -13,8 +13,7 @@ use std::{io, panic};
 
 use sloop_sim::{Report, Sweep};
 
-/// Interval between progress reports.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+use crate::command::PROGRESS_INTERVAL;
 
 /// The channel that carries each seed's report, with the index of the seed.
 type Reports = Sender<(u64, Report)>;

@@ -75,8 +75,8 @@ fn parse_time(text: &str, order: Option<DateOrder>) -> Result<WallTime, &'static
         (Some(MIN_MILLIS..), Some(_)) => Err("is too large for Unix seconds or milliseconds"),
         (Some(seconds @ MIN_SECONDS..), Some(millis)) => Ok(WallTime(1_000 * seconds + millis)),
         (Some(_), Some(_)) if text.len() != "20270304".len() || whole != text => {
-            Err("is too small for Unix seconds, so it may be a duration or a spreadsheet's day number: use a date, or \
-             nothing for a key that never expires")
+            Err("is too small for Unix seconds, so it may be a duration or a spreadsheet's day number: format the \
+                 column as dates, and leave it empty for a key that never expires")
         }
         (None, _) | (_, None) if text.parse::<f64>().is_ok() => Err(NOT_A_TIME),
         _ => parse_date(&text.to_ascii_lowercase(), order),

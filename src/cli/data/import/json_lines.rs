@@ -1,7 +1,6 @@
-//! Reads JSON Lines.
+//! Reads JSON Lines, and other files of JSON objects.
 
 use std::fmt;
-use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -9,8 +8,14 @@ use serde::de::{DeserializeOwned, Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use super::record::{self, Attributes, MAX_ATTRIBUTES, MAX_RECORD_BYTES, NOT_UTF8, Place, VisitRecord, check_distinct};
+use super::json_objects::Objects;
+use super::record::{
+    self, Attributes, MAX_ATTRIBUTES, MAX_RECORD_BYTES, NOT_UTF8, Place, VisitRecord, check_distinct, quote,
+};
 use crate::command::CliError;
+
+/// How much text an error shows on each side of its position.
+const CONTEXT_BYTES: usize = 20;
 
 /// An object whose values keep their text, so that no number is rounded.
 struct Object(Attributes);
@@ -50,7 +55,7 @@ impl<'de> Visitor<'de> for Object {
 
 pub(super) fn read(file: &Path, visit: VisitRecord) -> Result<(), CliError> {
     match for_each(file, |place, Object(attributes)| visit(place, attributes))? {
-        0 => Err(CliError::for_path(file)("the file is empty")),
+        0 => Err(CliError::for_path(file)("the file is empty, or has no objects")),
         _ => Ok(()),
     }
 }
@@ -60,40 +65,36 @@ pub(super) fn for_each<T: DeserializeOwned>(
     file: &Path,
     mut visit: impl FnMut(Place, T) -> Result<(), CliError>,
 ) -> Result<u64, CliError> {
-    let mut input = BufReader::new(record::open(file)?);
-    let (mut place, mut line, mut count) = (Place { file, line: 0 }, vec![], 0);
-    loop {
-        place.line += 1;
-        line.clear();
-        let read = input.by_ref().take(MAX_RECORD_BYTES as u64 + 1).read_until(b'\n', &mut line);
-        if read.map_err(|error| place.error(error))? == 0 {
-            return Ok(count);
-        }
-        if line.trim_ascii_start().starts_with(b"[") {
-            return Err(place.error("this is a JSON array, but each line must be an object: `jq -c '.[]'` converts it"));
-        }
-        if line.len() > MAX_RECORD_BYTES {
-            return Err(place.error(format!("the line is longer than {} MiB", MAX_RECORD_BYTES >> 20)));
-        }
-        let text = str::from_utf8(line.trim_ascii_end()).map_err(|_| place.error(NOT_UTF8))?;
-        for object in serde_json::Deserializer::from_str(text).into_iter() {
-            visit(place, object.map_err(|error| place.error(explain(&error)))?)?;
-            count += 1;
-        }
+    let mut objects = Objects::new(record::open(file)?);
+    let mut count = 0;
+    while objects.advance().map_err(|error| Place::new(file, objects.line).error(error))? {
+        count += 1;
+        let place = Place { file, line: objects.line, record: objects.is_in_array.then_some(count) };
+        visit(place, parse(&objects.text).map_err(|reason| place.error(reason))?)?;
     }
+    Ok(count)
 }
 
-fn explain(error: &serde_json::Error) -> String {
-    if error.is_eof() {
-        "the object does not end on this line: the file is truncated, or does not have one object per line".to_owned()
-    } else if error.is_syntax() {
-        format!("invalid JSON in column {}: {}", error.column(), cause(error))
-    } else {
-        cause(error)
+fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
+    if text.len() > MAX_RECORD_BYTES {
+        let limit = MAX_RECORD_BYTES >> 20;
+        return Err(format!("the object is longer than {limit} MiB: check it for a brace that is not closed"));
     }
+    let text = str::from_utf8(text).map_err(|_| NOT_UTF8)?;
+    serde_json::from_str(text).map_err(|error| {
+        if error.is_eof() {
+            "the object is truncated, or lacks a closing quote or brace: complete or delete it".to_owned()
+        } else if error.is_syntax() {
+            let start = text.floor_char_boundary(error.column().saturating_sub(CONTEXT_BYTES));
+            let end = text.floor_char_boundary(error.column() + CONTEXT_BYTES);
+            format!("invalid JSON near {}: {}", quote(&text[start..end]), cause(&error))
+        } else {
+            cause(&error)
+        }
+    })
 }
 
-/// Returns the text of an error without its position, which counts from the start of the line.
+/// Returns the text of an error without its position, which counts from the start of the object.
 fn cause(error: &serde_json::Error) -> String {
     let text = error.to_string();
     text.rsplit_once(" at line ").map_or(&*text, |(cause, _)| cause).to_owned()

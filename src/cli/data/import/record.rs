@@ -33,9 +33,15 @@ pub(super) type VisitRecord<'a> = &'a mut dyn FnMut(Place, Attributes) -> Result
 pub(super) struct Place<'a> {
     pub(super) file: &'a Path,
     pub(super) line: u64,
+    /// The number of a record in an array, which may be all on one line.
+    pub(super) record: Option<u64>,
 }
 
 impl Place<'_> {
+    pub(super) fn new(file: &Path, line: u64) -> Place<'_> {
+        Place { file, line, record: None }
+    }
+
     pub(super) fn error(self, reason: impl Display) -> CliError {
         CliError::failure(format!("{self}: {reason}"))
     }
@@ -43,7 +49,8 @@ impl Place<'_> {
 
 impl Display for Place<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}, line {}", self.file.display(), self.line)
+        write!(f, "{}, line {}", self.file.display(), self.line)?;
+        self.record.map_or(Ok(()), |number| write!(f, ", record {number}"))
     }
 }
 

@@ -114,7 +114,7 @@ impl Records {
             let value = if is_csv { value.trim_ascii() } else { value };
             let shown = || quote(&String::from_utf8_lossy(value));
             if value.is_empty() {
-                Err(format!("{name:?} is empty, but --key needs it"))
+                Err(format!("{name:?} is empty, but --key needs it: fill it in, or delete the record"))
             } else if is_csv && is_rounded(value) {
                 Err(format!("{name:?} is {}, so a spreadsheet has rounded it: format the column as text", shown()))
             } else if !is_csv && value.starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(value).is_ok() {
@@ -208,5 +208,7 @@ fn is_json(path: &Path) -> Result<bool, CliError> {
     if has_extension(path, &["xlsx", "xls", "ods", "numbers"]) {
         return fail("sloop does not read workbooks: save the sheet as CSV in UTF-8");
     }
-    Ok(has_extension(path, &["json", "jsonl", "ndjson"]) || head.trim_ascii_start().starts_with(b"{"))
+    let start = head.trim_ascii_start();
+    let start = start.strip_prefix(b"[").unwrap_or(start).trim_ascii_start();
+    Ok(has_extension(path, &["json", "jsonl", "ndjson"]) || start.starts_with(b"{"))
 }

@@ -14,16 +14,15 @@ use super::item::{Item, Pass, Visit, expires_at, now};
 use super::records::Records;
 use super::scan::Scan;
 use super::server::Server;
-use crate::command::{CliError, print_stderr};
+use crate::command::{CliError, PROGRESS_INTERVAL, print_stderr};
 use crate::data::key_set::KeySet;
 
 /// Limits on the keys that are handed over together, and on the size of their values.
 const MAX_BATCH_KEYS: usize = 256;
 const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// How long a pass runs before it reports its progress, and before it does so again.
+/// How long a pass runs before it first reports its progress.
 const PROGRESS_DELAY: Duration = Duration::from_secs(1);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) type Batch = Vec<(Key, Vec<SavedValue>)>;
 

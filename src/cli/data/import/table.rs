@@ -3,10 +3,11 @@
 use std::io::Read;
 use std::mem;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use bytes::Bytes;
 
+use super::annotations::{Sums, looks_like_totals, looks_like_units};
 use super::record::{self, Attributes, NOT_UTF8, Place, VisitRecord, check_distinct, list};
 use super::rows::{Rows, Separator};
 use super::template::{Template, is_same_name};
@@ -18,10 +19,6 @@ const DELIMITERS: [u8; 4] = *b",;\t|";
 const MAX_HEADER_LINE: usize = 100;
 const MAX_HEAD_BYTES: u64 = 1024 * 1024;
 
-/// What spreadsheets and reports call the row below a table.
-const TOTALS: [&str; 10] =
-    ["total", "totals", "grand total", "subtotal", "sum", "summe", "gesamt", "gesamtergebnis", "totaal", "totale"];
-
 /// A row that may be the header.
 pub(super) struct Header {
     offset: u64,
@@ -29,6 +26,10 @@ pub(super) struct Header {
     separator: Separator,
     /// The name of each column, which may be empty.
     names: Vec<Arc<str>>,
+    /// The line of the row of units, if there is one.
+    units_line: Option<u64>,
+    /// The file is read several times, but its totals get one note.
+    totals_note: Once,
 }
 
 impl Header {
@@ -59,15 +60,19 @@ impl Header {
                 }
             }
         }
-        if let Some(header) = found {
+        if let Some(mut header) = found {
             if !head[..header.offset as usize].trim_ascii().is_empty() {
                 let line = header.line;
                 print_stderr(&format!("sloop: note: the header is in line {line}, so the lines above it are ignored"));
             }
+            header.units_line = header.find_units(&head, key);
+            if let Some(line) = header.units_line {
+                print_stderr(&format!("sloop: note: line {line} has units and no key, so it is ignored"));
+            }
             return Ok(header);
         }
         let Some(header) = widest else { return Err(CliError::for_path(file)("the file is empty, or is not a table")) };
-        let place = Place { file, line: header.line };
+        let place = Place::new(file, header.line);
         if header.named().any(|name| name.contains(['\0', char::REPLACEMENT_CHARACTER])) {
             return Err(place.error(NOT_UTF8));
         }
@@ -83,7 +88,24 @@ impl Header {
         let mut rows = Rows::new(&head[offset..], separator, line);
         rows.advance().ok()?;
         let names = rows.cells.iter().map(|name| String::from_utf8_lossy(name).trim().into()).collect();
-        Some(Header { offset: offset as u64, line, separator, names })
+        Some(Header { offset: offset as u64, line, separator, names, units_line: None, totals_note: Once::new() })
+    }
+
+    /// Returns the line of the row below this header, if it has units and cannot be a record because it has no key.
+    fn find_units(&self, head: &[u8], key: &Template) -> Option<u64> {
+        let mut rows = Rows::new(&head[self.offset as usize..], self.separator, self.line);
+        let mut next_row = || {
+            rows.advance().ok()?;
+            let cells = rows.cells.iter().map(|cell| String::from_utf8_lossy(cell).trim().to_owned());
+            Some((rows.line, Vec::from_iter(cells)))
+        };
+        let (_header, (line, cells), (_, below)) = (next_row()?, next_row()?, next_row()?);
+        let has_key = self
+            .names
+            .iter()
+            .zip(&cells)
+            .any(|(name, cell)| !cell.is_empty() && key.names().any(|wanted| is_same_name(name, wanted)));
+        (!has_key && looks_like_units(&cells, &below)).then_some(line)
     }
 
     fn named(&self) -> impl Iterator<Item = &str> {
@@ -99,32 +121,49 @@ impl Header {
         key.names().find(|wanted| !self.named().any(|name| is_same_name(name, wanted)))
     }
 
-    /// Visits the rows below this header, except empty ones, repetitions of the header and psql's row count.
+    /// Visits the rows below this header, except empty ones, repetitions of the header, units, totals, psql's row count
+    /// and the fence of a code block in Markdown.
     pub(super) fn read(&self, file: &Path, visit: VisitRecord) -> Result<(), CliError> {
-        check_distinct(self.named()).map_err(|reason| Place { file, line: self.line }.error(reason))?;
+        check_distinct(self.named()).map_err(|reason| Place::new(file, self.line).error(reason))?;
         let mut input = record::open(file)?;
         std::io::copy(&mut input.by_ref().take(self.offset), &mut std::io::sink()).map_err(CliError::for_path(file))?;
         let mut rows = Rows::new(input, self.separator, self.line);
-        let (mut totals, mut count) = (None, 0_u64);
-        while rows.advance().map_err(|error| Place { file, line: rows.line }.error(error))? {
-            let place = Place { file, line: rows.line };
+        let (mut sums, mut count) = (Sums::default(), 0_u64);
+        let mut totals: Option<(Place, Result<Attributes, CliError>, bool)> = None;
+        while rows.advance().map_err(|error| Place::new(file, rows.line).error(error))? {
+            let place = Place::new(file, rows.line);
             let cells: Result<Vec<&str>, _> = rows.cells.iter().map(str::from_utf8).collect();
             let cells = cells.map_err(|_| place.error(NOT_UTF8))?;
             let trimmed = || cells.iter().map(|cell| cell.trim_start_matches('\u{feff}').trim());
             // In concatenated files, a byte order mark hides the quote that starts the header.
             let is_header = trimmed().map(unquoted).eq(self.names.iter().map(|name| unquoted(name)));
-            if is_header || trimmed().all(str::is_empty) || row_count(&cells) == Some(count) {
+            let is_footer = row_count(&cells) == Some(count) || trimmed().eq(["```"]);
+            if is_header || is_footer || trimmed().all(str::is_empty) || self.units_line == Some(place.line) {
                 continue;
             }
             if count == 0 && is_rule(&cells) {
                 return Err(place.error("this table is drawn for reading: save it as CSV, as with `psql --csv`"));
             }
             count += 1;
-            totals = is_totals(trimmed()).then_some(place);
-            visit(place, self.attributes(&cells).map_err(|reason| place.error(reason))?)?;
+            // What looked like totals is a record after all, since another row follows.
+            if let Some((place, attributes, _)) = totals.take() {
+                visit(place, attributes?)?;
+            }
+            let attributes = self.attributes(&cells).map_err(|reason| place.error(reason));
+            if looks_like_totals(trimmed()) {
+                totals = Some((place, attributes, sums.are_in(&cells)));
+            } else {
+                visit(place, attributes?)?;
+            }
+            sums.add(&cells);
         }
         match totals {
-            Some(place) => {
+            Some((Place { line, .. }, _, true)) => {
+                let note = format!("sloop: note: line {line} has the totals of the rows above, so it is ignored");
+                self.totals_note.call_once(|| print_stderr(&note));
+                Ok(())
+            }
+            Some((place, _, false)) => {
                 Err(place.error("the last row looks like totals: delete it, or move it up if it is a record"))
             }
             None => Ok(()),
@@ -169,12 +208,4 @@ fn row_count(cells: &[&str]) -> Option<u64> {
 fn is_rule(cells: &[&str]) -> bool {
     let text = cells.concat();
     text.contains("--") && text.chars().all(|c| "-+: ".contains(c))
-}
-
-/// Returns whether a row consists of a label such as "Total", and numbers.
-fn is_totals<'a>(cells: impl Iterator<Item = &'a str>) -> bool {
-    let mut cells = cells.filter(|cell| !cell.is_empty());
-    let label = cells.next().unwrap_or_default().trim_end_matches(':');
-    TOTALS.iter().any(|total| label.eq_ignore_ascii_case(total))
-        && cells.all(|cell| !cell.contains(char::is_alphabetic))
 }

@@ -33,6 +33,9 @@ fn table_as_people_save_it_imports_like_a_clean_one() {
         format!("SKU\n{semicolons}"),
         format!("SKU,,\n{CLEAN}"),
         format!("{CLEAN}(2 rows)\n"),
+        format!("```csv\n{CLEAN}```\n"),
+        format!("{CLEAN}Total,,3.10\n,,\n"),
+        CLEAN.replace("007", ",,EUR\n007"),
         CLEAN.replace("008", "\u{feff}\"sku\",\"name\",\"price\"\n008"),
         format!("\u{feff}{}", CLEAN.replace('\n', "\r\n")),
         CLEAN.replace('\n', "\r"),
@@ -64,6 +67,41 @@ fn table_may_have_one_column_or_numbers_as_names() {
 }
 
 #[test]
+fn totals_are_ignored_only_if_they_add_up_and_come_last() {
+    let target = Target::start();
+    let import = |text: &str| target.import(&target.file("a.csv", text), "--key {id}");
+    import("id;n;v\n1;2;1.299,50 €\n2;;-0,3 €\nSumme;2;1.299,20 €\n").expect_error(0, "line 4 has the totals");
+    import("v,w,id\n,$,\na,\"1,000.1\",3\nb,0.2,4\nTotal:,1000.30\n").expect_error(0, "line 2 has units");
+    import("id,v\n5,kg\n6,2\n7,3\nsum,5\n8,4\n").ok();
+    assert_eq!(target.keys(), ["1", "2", "3", "4", "5", "6", "7", "8", "sum"]);
+}
+
+#[test]
+fn json_as_people_save_it_imports_like_clean_lines() {
+    let target = Target::start();
+    let (first, second) = (r#"{"id": 1, "note": "a, ] // NaN \"}\\"}"#, r#"{"id": 2, "sizes": [1.50, {"a b": true}]}"#);
+    let indented = "{\r\n  \"id\": 2, // new\r\n  \"sizes\": [\r\n    1.50,\r\n    {\"a b\": true},\r\n  ],\r\n}";
+    let files = [
+        ("a.jsonl", format!("{first}\n{second}\n")),
+        ("a.jsonl", format!("{first},\n{second},\n")),
+        ("a.jsonl", format!("```jsonl\n{first}\n{second}\n```")),
+        ("a.jsonl", format!("// {{\"id\": 3}}\n# today\r{first}\n/* 2\n **/ {second}")),
+        ("a.json", format!("{first}\n{indented}")),
+        ("a.json", format!("[{first}]\n[]\n[{second}]")),
+        ("orders", format!("[\n  {first},\n{indented}\n]\n")),
+    ];
+    for (i, (name, text)) in files.into_iter().enumerate() {
+        let counts = target.import(&target.file(name, text), &format!("--key {i}:{{id}} --json")).expect_code(0);
+        assert_eq!(counts.json()["keys"], 2, "file {i}");
+        let fields = |id| target.get(&format!("{i}:{id}"))["fields"].clone();
+        assert_eq!(fields(1), json!({"id": "1", "note": "a, ] // NaN \"}\\"}), "file {i}");
+        assert_eq!(fields(2), json!({"id": "2", "sizes": "[1.50,{\"a b\":true}]"}), "file {i}");
+    }
+    target.import(&target.file("a.json", r#"{"id": 1, "a": NaN, "b": -Infinity, "c": [Infinity]}"#), "--key {id}").ok();
+    assert_eq!(target.get("1")["fields"], json!({"id": "1", "a": "NaN", "b": "-Infinity", "c": "[\"Infinity\"]"}));
+}
+
+#[test]
 fn cells_and_names_keep_their_text() {
     let target = Target::start();
     let file = target.file("a.csv", "Item No,Note,6\"\r\n 7 , two ,\"a\r\nb\"\r\n");
@@ -75,7 +113,7 @@ fn cells_and_names_keep_their_text() {
 #[test]
 fn malformed_file_is_rejected_with_line_and_cause() {
     let target = Target::start();
-    let cases: [(&str, &[u8], &[&str]); 30] = [
+    let cases: [(&str, &[u8], &[&str]); 41] = [
         ("a.csv", b"id,v\r\n\r\n1,\"a\r\nb\"\r\n2,c\r\n1,d\r\n", &["a.csv, line 6: the key \"k:1\"", "a.csv, line 3"]),
         ("a.csv", b"Prices\nsku;price\n1;2\n", &["line 2", "\"id\"", "\"sku\", \"price\""]),
         ("a.csv", b"id,v\r1,a\r,b\r", &["line 3", "\"id\" is empty"]),
@@ -90,6 +128,10 @@ fn malformed_file_is_rejected_with_line_and_cause() {
         ("a.csv", b",id\n0,1\n", &["line 2", "column 1 has a value, but no name"]),
         ("a.csv", b"id,v\n1,2\nTotal,2\n\n", &["line 3", "totals"]),
         ("a.csv", b"id;v\n1;2,50\nSumme;2,50\n", &["line 3", "totals"]),
+        ("a.csv", b"id,v\nBP,2\nShell,3\nTotal,4\n", &["line 4", "totals"]),
+        ("a.csv", b"id,v\nBP,0\nShell,0\nTotal,0\n", &["line 4", "totals"]),
+        ("a.csv", b"id,v\n,Bolt\n2,Nut\n", &["line 2", "\"id\" is empty"]),
+        ("a.csv", b"id,v\n,5\n2,6\n", &["line 2", "\"id\" is empty"]),
         ("a.csv", b"no,kind\n1,ID\n2,passport\n", &["line 1", "the columns are \"no\", \"kind\""]),
         ("a.csv", b"| id | v |\n|----|---|\n| 1  | a |\n", &["line 2", "save it as CSV"]),
         ("a.csv", b" id | v \n----+---\n  1 | a\n(1 row)\n", &["line 2", "psql --csv"]),
@@ -99,11 +141,18 @@ fn malformed_file_is_rejected_with_line_and_cause() {
         ("a.csv", b"", &["a.csv: the file is empty"]),
         ("a.jsonl", b"\n", &["a.jsonl: the file is empty"]),
         ("a.jsonl", b"{\"id\":1}\n\n{\"id\": 3, \"sta", &["a.jsonl, line 3", "truncated"]),
-        ("a.jsonl", b"{\"id\":1}\n{\"id\":2,}\n", &["line 2", "invalid JSON in column 9"]),
+        ("a.jsonl", b"{\"id\":1}\n{\"id\":2 3}\n", &["line 2", "invalid JSON near", "2 3"]),
+        ("a.jsonl", b"{\"id\":1}\r\n{\"id\":\"a\r\n{\"id\":3}\r\n", &["line 2", "truncated"]),
+        ("a.jsonl", b"{\"id\":1}\r{\"id\":2\r{\"id\":3}\r", &["line 2", "invalid JSON"]),
+        ("a.jsonl", b"{\"id\":1}\n/* a\n{\"id\":2}\n", &["line 2", "comment has no end"]),
+        ("a.jsonl", b"{\"id\":1}\nDone\n", &["line 2", "\"Done\"", "must be an object"]),
+        ("a.jsonl", b"{\"id\":\"cr\xe8me\"}\n", &["line 1", "UTF-8"]),
         ("a.jsonl", b"{\"id\":1}\n{\"sku\":2}\n", &["line 2", "needs the attribute \"id\"", "\"sku\""]),
         ("a.jsonl", b"{\"id\":null}\n", &["line 1", "\"id\" is empty"]),
         ("a.jsonl", b"{\"id\":1,\"v\":1,\"v\":2}\n", &["line 1", "\"v\" occurs twice"]),
-        ("a.json", b"[{\"id\":1}]", &["line 1", "JSON array"]),
+        ("a.json", b"[{\"id\":1},{\"sku\":2}]", &["line 1, record 2", "needs the attribute"]),
+        ("a.json", b"[\n{\"id\":1},", &["line 2", "truncated"]),
+        ("a.json", b"[[1, 2]]", &["line 1", "must be an object"]),
         ("a.xlsx", b"PK\x03\x04", &["save the sheet as CSV"]),
         ("dump.rdb", b"REDIS0011\xfa", &["redis-server", "--dbfilename dump.rdb"]),
     ];
@@ -175,6 +224,7 @@ fn ambiguous_expiry_is_not_guessed() {
         ("3/14/77", "four digits"),
         ("27/03/04", "--dates day-first"),
         ("3600", "duration"),
+        ("47921", "format the column as dates"),
         ("604800000", "duration"),
         ("0", "never expires"),
         ("3.38E+09", "is not a time"),

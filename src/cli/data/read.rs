@@ -8,6 +8,7 @@ use base64::Engine as _;
 use serde_json::{Value as Json, json};
 use sloop_client::{Client, Entry, QuorumReport, ReplicaState, Sibling, VersionInfo};
 use sloop_control::http::fields::{FieldName, FieldsJson};
+use sloop_resp::Contents;
 use sloop_runtime::clock::Clock;
 use sloop_wire::message::context_revision;
 use sloop_wire::quorum::parse_quorum;
@@ -107,7 +108,13 @@ impl Get {
                 result.output.line(&field_line(name, value));
             }
         } else if let Some(latest) = entry.latest() {
-            result.output.bytes(latest.value.as_bytes());
+            if let Contents::SortedSet(members) = Contents::decode(entry.key(), &latest.value) {
+                for (member, score) in members {
+                    result.output.line(&field_line(member, score.as_bytes()));
+                }
+            } else {
+                result.output.bytes(latest.value.as_bytes());
+            }
         } else {
             let mut counters = Vec::new();
             for (field, sibling) in entry.reply().latest_fields() {

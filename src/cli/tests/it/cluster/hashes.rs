@@ -11,6 +11,13 @@ fn cluster() -> TestCluster {
 }
 
 #[test]
+fn get_prints_the_members_and_scores_of_a_sorted_set() {
+    let cluster = cluster();
+    RedisClient::connect(cluster.node(0).redis()).check(&[("ZADD s inf c 0.5 a -3 b", ":3")]);
+    assert_eq!(cluster.sloop(1, &["get", "=db0/s"]).ok(), "b=-3\na=0.5\nc=inf\n");
+}
+
+#[test]
 fn patches_and_redis_commands_share_a_hash() {
     let cluster = cluster();
     let mut redis = RedisClient::connect(cluster.node(0).redis());

@@ -10,7 +10,7 @@ use serde_json::{Value as Json, json};
 use sloop_harness::{IncrementalBackups, MAX_NODES, MIN_NODES, OpCounts, TortureConfig, TortureReport, torture};
 use sloop_runtime::entropy;
 
-use super::command::{CliError, CommandOutput, block_on, print_stderr};
+use super::command::{CliError, CommandOutput, PROGRESS_INTERVAL, block_on, print_stderr};
 use super::options::parse_bounded_duration;
 use super::signals::until_signal;
 
@@ -66,6 +66,7 @@ impl Torture {
             // A 32-bit seed is short enough to type.
             seed: self.seed.unwrap_or_else(|| entropy::random_u64() >> 32),
             has_control: self.control,
+            progress_interval: PROGRESS_INTERVAL,
         };
         dir.is_kept = self.keep;
         let run = torture::run(&config, &print_stderr);

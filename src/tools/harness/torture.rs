@@ -46,8 +46,6 @@ const FEATURE_CLIENTS: u32 = 4;
 const PRELOADED_KEYS: u64 = 300;
 const PRELOADED_VALUE_BYTES: usize = 64;
 
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-
 /// How often clients move on to new hot keys, which keeps the history of each key short enough to check.
 const GENERATION_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -65,6 +63,8 @@ pub struct TortureConfig {
     pub seed: u64,
     /// Whether to use ordinary keys as registers too. Their operations are recorded but not checked.
     pub has_control: bool,
+    /// How often progress is reported.
+    pub progress_interval: Duration,
 }
 
 #[derive(Debug)]
@@ -161,7 +161,7 @@ async fn inject_and_recover(run: &TestRun<'_>, config: &TortureConfig, ledger: &
         run.take_backups(&config.dir, ledger),
         ledger.run(run),
         consumer.follow(run, rng.split()),
-        monitor(run),
+        monitor(run, config.progress_interval),
     )?;
     run.log.progress("faults have ended, waiting for the cluster to recover")?;
     run.quiesce().await?;
@@ -210,15 +210,15 @@ async fn start_nodes_and_clients(run: &TestRun<'_>, config: &TortureConfig) -> R
 }
 
 /// Monitors clients and nodes for failures, and reports progress, until the run is over.
-async fn monitor(run: &TestRun<'_>) -> Result<()> {
-    let mut next_progress = run.log.elapsed() + PROGRESS_INTERVAL;
+async fn monitor(run: &TestRun<'_>, interval: Duration) -> Result<()> {
+    let mut next_progress = run.log.elapsed() + interval;
     let mut next_generation = run.log.elapsed() + GENERATION_INTERVAL;
     while !run.is_over() {
         sleep(POLL_INTERVAL).await;
         run.check()?;
         let now = run.log.elapsed();
         if now >= next_progress {
-            next_progress = now + PROGRESS_INTERVAL;
+            next_progress = now + interval;
             run.log.progress(&progress_line(run))?;
         }
         if now >= next_generation {

@@ -9,10 +9,10 @@ use sloop_replication::ids::ClusterVersion;
 use sloop_wire::message::{
     EditResult, Outcome, Precondition, QuorumReport, ReadResult, Reply, Request, ServerError, Sibling, WriteResult,
 };
-use sloop_wire::types::{CoreId, Instant, Value, WallTime};
+use sloop_wire::types::{CoreId, Instant, WallTime};
 
 use super::{Attempt, Context, MAX_HELD_BYTES, Next, Session};
-use crate::fixtures::{grant, redis_commands, ring};
+use crate::fixtures::{found, grant, redis_commands, ring};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::auth::{Authenticator, TokenHash};
 
@@ -294,18 +294,6 @@ fn respond(session: &mut Session, outcome: Outcome) -> (usize, String) {
     let mut out = BytesMut::new();
     session.on_outcome(context(&metrics), &mut out, position, outcome, false);
     (request.parts().len(), String::from_utf8(out.to_vec()).unwrap())
-}
-
-fn found(bytes: usize) -> Outcome {
-    let siblings = vec![Sibling { value: Value::new(vec![0; bytes]).unwrap(), ..Sibling::default() }];
-    let quorum = QuorumReport::default();
-    Ok(Reply::Read(ReadResult {
-        siblings,
-        context: Bytes::new(),
-        quorum,
-        fields_expire_at: None,
-        replica_names: vec![],
-    }))
 }
 
 #[test]

@@ -461,11 +461,11 @@ fn is_transient(error: &ServerError, request: &Request) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::{Change, EditResult, Get, QuorumReport, ReadResult, Reply, Sibling};
+    use sloop_wire::message::{Change, EditResult, Get, Reply};
     use sloop_wire::types::Value;
 
     use super::*;
-    use crate::fixtures::put;
+    use crate::fixtures::{found, put};
 
     const START: Instant = Instant(0);
 
@@ -479,18 +479,6 @@ mod tests {
 
     fn start_all(steps: &mut Steps, now: Instant) -> Vec<u64> {
         std::iter::from_fn(|| steps.start(now, 0)).map(|attempt| attempt.position).collect()
-    }
-
-    fn found(bytes: usize) -> Outcome {
-        let siblings = vec![Sibling { value: Value::new(vec![0; bytes]).unwrap(), ..Sibling::default() }];
-        let quorum = QuorumReport::default();
-        Ok(Reply::Read(ReadResult {
-            siblings,
-            context: Bytes::new(),
-            quorum,
-            fields_expire_at: None,
-            replica_names: vec![],
-        }))
     }
 
     fn replies(steps: &mut Steps) -> String {

@@ -23,15 +23,20 @@ impl Interrupt {
         Ok(Interrupt(flag))
     }
 
+    /// Fails if a signal has arrived.
+    pub(crate) fn check(&self) -> io::Result<()> {
+        if self.0.load(Ordering::Relaxed) { Err(io::Error::other("stopped")) } else { Ok(()) }
+    }
+
     /// Calls `poll` until it returns a value or fails, or a signal arrives.
     pub(crate) fn wait_for<T>(&self, mut poll: impl FnMut() -> io::Result<Option<T>>) -> io::Result<T> {
-        while !self.0.load(Ordering::Relaxed) {
+        loop {
+            self.check()?;
             if let Some(value) = poll()? {
                 return Ok(value);
             }
             #[expect(clippy::disallowed_methods, reason = "polls with a pause")]
             thread::sleep(POLL_INTERVAL);
         }
-        Err(io::Error::other("stopped"))
     }
 }

@@ -27,7 +27,7 @@
 //!
 //! By default, etcd fsyncs a write on a majority before it responds. **Its reads are linearizable**: a majority
 //! confirms each one. sloop's reads of ordinary keys use a quorum, but are not linearizable. The benchmark uses
-//! etcd's gRPC API ([`etcd`]) rather than its JSON gateway. The Debian package is `etcd-server`.
+//! etcd's gRPC API rather than its JSON gateway. The Debian package is `etcd-server`.
 //!
 //! The workloads `=get`, `=cas` and `=add` use sloop's linearizable keys, and connect to the proposer of each key or to
 //! etcd's leader. `--kills` and `--pauses` measure [`failover`] instead of throughput.
@@ -43,10 +43,10 @@
 mod case;
 mod config;
 mod runner;
+#[cfg(feature = "etcd")]
 mod etcd;
 mod failover;
 mod http;
-mod http2;
 mod interrupt;
 mod summary;
 mod servers;
@@ -68,7 +68,6 @@ use sloop_loadgen::workload::Distribution;
 
 use crate::case::Case;
 use crate::config::RunConfig;
-use crate::etcd::MAX_VALUE_BYTES;
 use crate::interrupt::Interrupt;
 use crate::runner::Target;
 use crate::servers::{Server, SloopConfig};
@@ -273,9 +272,6 @@ fn start_peer(
 ) -> io::Result<Server> {
     match peer {
         "redis" => Server::redis(directory, config),
-        "etcd" if options.value_size > MAX_VALUE_BYTES => {
-            Err(io::Error::other(format!("--value-size: choose at most {MAX_VALUE_BYTES} bytes")))
-        }
         "etcd" => Server::etcd(options.nodes.max(1), directory, config),
         _ => Server::sloop(&other_sloop(peer, ours.clone())?, directory, config),
     }

@@ -20,7 +20,6 @@ use sloop_loadgen::workload::{OpGenerator, Workload};
 use sloop_wire::handshake::Token;
 
 use crate::config::RunConfig;
-use crate::etcd::EtcdCodec;
 use crate::http;
 use crate::process::{Process, ResourceUsage, check_nodes_running, on_cpus, usage};
 use crate::resp::RespCodec;
@@ -202,7 +201,6 @@ impl Server {
             }
             Protocol::Resp => driver::probe(listen, None, &RespCodec::default()),
             Protocol::Etcd => {
-                driver::probe(listen, None, &EtcdCodec::new())?;
                 // The health check is a linearizable read, which needs a majority.
                 let health = http::get(listen, "/health")?;
                 if health.contains("\"true\"") { Ok(()) } else { Err(format!("/health: {health}")) }
@@ -261,7 +259,15 @@ impl Server {
         let handle = match &self.protocol {
             Protocol::Sloop(codec) => driver::start(&load, generators, &**codec, None)?,
             Protocol::Resp => driver::start(&load, generators, &RespCodec::default(), None)?,
-            Protocol::Etcd => driver::start(&load, generators, &EtcdCodec::new(), None)?,
+            #[cfg(feature = "etcd")]
+            Protocol::Etcd => {
+                let generator = generators.into_iter().next().expect("there is one thread");
+                let stats = crate::etcd::run_load(&load, workload, generator, &config.interrupt)?;
+                self.check_running()?;
+                return Ok(stats);
+            }
+            #[cfg(not(feature = "etcd"))]
+            Protocol::Etcd => return Err(io::Error::other("this build has no etcd client: use --features etcd")),
         };
         if let Err(error) = config.interrupt.wait_for(|| Ok(handle.is_finished().then_some(()))) {
             handle.stop();

@@ -199,6 +199,8 @@ def check_new_keys(nodes):
 
 def test_release(guest, release):
     expected = json.loads((release / "expected.json").read_text())
+    for index in range(len(NODES)):
+        guest.run(f"sloop migrate --data-dir /data/{release.name}/n{index}")
     with cluster(guest, f"/data/{release.name}") as nodes:
         for node in nodes:
             with node.client() as client:
@@ -207,7 +209,8 @@ def test_release(guest, release):
                     values = [value.encode() * recorded.get("repeat", 1) for value in recorded["values"]]
                     assert sorted(entry.values()) == values, key
                     assert entry.revision == recorded.get("revision", 0), key
-                    assert (entry.expires_at or 0) * 1000 == recorded.get("expiresAtMillis", 0), key
+                    expires_at = recorded.get("expiresAtMillis") or recorded.get("fieldsExpireAtMillis", 0)
+                    assert round((entry.expires_at or 0) * 1000) == expires_at, key
             for command, reply in expected["redis"].items():
                 assert node.redis(command) == reply.strip("[]").split(), command
             assert node.metric("sloop_store_corrupt") == node.metric("sloop_store_rebuilds_total") == 0

@@ -6,7 +6,7 @@ Run this once for each release, and add the new directory's checksum to that tes
     src/cli/tests/releases/generate.py target/release/sloop src/cli/tests/releases/VERSION
 
 cluster.tar.gz  the data directories of three nodes that were killed with SIGKILL; n2 has missed most writes
-backup.gz       a backup of that cluster
+backup.gz       an incremental backup of that cluster, which continues backup-2.gz and the full backup-1.gz
 expected.json   what the clients wrote, and the contexts, revisions and cursor that they received
 commit          the commit of the binary, which `.ci/run upgrade` builds
 """
@@ -54,10 +54,11 @@ class Node(launcher.Node):
 
 
 class Writer:
-    """Writes through a node, and records what a reader must find."""
+    """Writes through the first node, and records what a reader must find. Counters are added to through all nodes."""
 
-    def __init__(self, node):
-        self.node = node
+    def __init__(self, nodes):
+        self.node = nodes[0]
+        self.nodes = nodes
         self.keys = {}
         self.redis = {}
         self.written = set()
@@ -75,6 +76,50 @@ class Writer:
 
     def delete(self, key):
         self.write("DELETE", key, {"values": []})
+
+    def patch_everywhere(self, key: str, patch: dict[str, object], ttl: str | None = None) -> None:
+        """Sends a patch through each node. All of them have stored it before the next is sent."""
+        headers = {"X-Sloop-Ttl": ttl} if ttl else {}
+        for node in self.nodes:
+            node.request("PATCH", f"/kv/{key}?w={len(self.nodes)}", json.dumps(patch), headers)
+        self.written.add(key)
+
+    def expect_count(self, key: str, count: int, **expected: object) -> str:
+        """Records that the counter `n` is all that the key has, and returns the context of a read."""
+        read = json.loads(self.node.request("GET", f"/kv/{key}"))
+        assert read["counters"] == {"n": count}, read
+        self.keys[key] = {"values": [str(count)], "fields": {}, "counters": {"n": count}, **expected}
+        if expires_at := read.get("fieldsExpireAtMillis"):
+            self.keys[key]["fieldsExpireAtMillis"] = expires_at
+        return read["context"]
+
+    def write_counters(self, stage: str, previous: str | None) -> None:
+        """Writes counters that have a sum for each node, and floors from a delete, a remove and an expiry."""
+        adders = len(self.nodes)
+        key = f"{stage}/billed"
+        self.patch_everywhere(key, {"add": {"n": 100}})
+        billed = self.expect_count(key, 100 * adders)
+        self.patch_everywhere(key, {"add": {"n": 10}})
+        self.node.request("DELETE", f"/kv/{key}?w={adders}", headers={"X-Sloop-Context": billed})
+        unbilled = self.expect_count(key, 10 * adders)
+        self.patch_everywhere(key, {"add": {"n": 1}})
+        self.expect_count(key, 11 * adders, bill={"context": unbilled, "count": 10 * adders})
+
+        key = f"{stage}/expired"
+        self.patch_everywhere(key, {"add": {"n": 100}}, ttl="1s")
+        time.sleep(1.1)
+        self.patch_everywhere(key, {"add": {"n": -1}}, ttl="30000d")
+        self.expect_count(key, -adders)
+
+        key = f"{stage}/removed-later"
+        self.patch_everywhere(key, {"add": {"n": 100, "removed": 5}})
+        counters = {"n": 100 * adders, "removed": 5 * adders}
+        self.keys[key] = {"values": sorted(map(str, counters.values())), "fields": {}, "counters": counters}
+        if previous:
+            key = f"{previous}/removed-later"
+            self.patch_everywhere(key, {"remove": ["n", "removed"]})
+            self.patch_everywhere(key, {"add": {"n": 3}})
+            self.expect_count(key, 3 * adders, removedCounter="removed")
 
     def write_stage(self, stage, previous=None):
         """Writes every kind of key under the prefix `stage`, and changes some keys of the previous stage."""
@@ -110,15 +155,19 @@ class Writer:
             self.write("PATCH", key, expected, json.dumps(patch), {"X-Sloop-Ttl": "30000d"})
         expected["fieldsExpireAtMillis"] = json.loads(self.node.request("GET", f"/kv/{key}"))["fieldsExpireAtMillis"]
 
+        self.write_counters(stage, previous)
+
         self.write("POST", f"={stage}/counter?add=50", {"values": ["50"]})
         self.write("POST", f"={stage}/counter?add=-8", {"values": ["42"]})
 
         assert self.node.redis(f"SET {stage}/string hello") == "+OK"
         assert self.node.redis(f"HSET {stage}/hash name ada year 1815") == ":2"
+        patch = {"set": {"city": "london"}, "add": {"visits": 3}, "opId": f"{stage}-visit"}
+        self.node.request("PATCH", f"/kv/=db0/{stage}/hash", json.dumps(patch))
         assert self.node.redis(f"ZADD {stage}/scores 2.5 ada -1 bob") == ":2"
         self.redis |= {
             f"GET {stage}/string": "hello",
-            f"HMGET {stage}/hash name year": "[ada 1815]",
+            f"HMGET {stage}/hash name year city visits": "[ada 1815 london 3]",
             f"ZRANGE {stage}/scores 0 -1 WITHSCORES": "[bob -1 ada 2.5]",
         }
         self.written |= {f"=db0/{stage}/{name}" for name in ["string", "hash", "scores"]}
@@ -133,10 +182,11 @@ def wait_for_metric(nodes, name, condition):
     return int(total)
 
 
-def populate(nodes, backup):
+def populate(nodes, output):
     """Writes three stages, which are named after where their keys end up. Returns the expected contents."""
     survivors = nodes[:2]
-    writer = Writer(nodes[0])
+    writer = Writer(nodes)
+    backups = ["backup-1.gz", "backup-2.gz", "backup.gz"]
     # Only compaction compresses tables, and it has reached every tree after 12 flushes.
     writer.write_stage("compacted")
     for number in range(12):
@@ -148,11 +198,14 @@ def populate(nodes, backup):
     wait_for_metric(survivors, "sloop_compaction_debt_bytes", lambda total: total == 0)
     nodes[0].run("wait", "--for", "converged")
     cursor = json.loads(nodes[0].request("GET", "/changes?cursor=now"))["cursor"]
+    nodes[0].run("backup", "create", output / backups[0])
 
     nodes[2].kill()
+    writer.nodes = survivors
     writer.written.clear()
     writer.write_stage("flushed", previous="compacted")
     wait_for_metric(survivors, "sloop_hints", lambda total: total >= len(writer.written))
+    nodes[0].run("backup", "create", output / backups[1], "--since", output / backups[0])
     for node in survivors:
         node.flush()
 
@@ -160,11 +213,18 @@ def populate(nodes, backup):
     hints = wait_for_metric(survivors, "sloop_hints", lambda total: total >= len(writer.written))
     tombstones = sum(not expected["values"] for expected in writer.keys.values())
     wait_for_metric(survivors, "sloop_tombstones", lambda total: total == 2 * tombstones)
-    nodes[0].run("backup", "create", backup)
+    nodes[0].run("backup", "create", output / backups[2], "--since", output / backups[1])
     # Nothing waits for a hint to be durable, but this write follows the hints in both logs.
     writer.put("logged/empty", "")
     changes = {"cursor": cursor, "keys": sorted(writer.written)}
-    return {"changes": changes, "hints": hints, "keys": writer.keys, "redis": writer.redis}
+    return {
+        "changes": changes,
+        "clusterVersion": json.loads(nodes[0].request("GET", "/admin/cluster"))["version"],
+        "earlierBackups": backups[:-1],
+        "hints": hints,
+        "keys": writer.keys,
+        "redis": writer.redis,
+    }
 
 
 def verify_files(node):
@@ -200,7 +260,7 @@ def generate(binary, scratch, output):
             stack.callback(node.kill)
         for node in nodes:
             node.wait_until_ready()
-        expected = populate(nodes, output / "backup.gz")
+        expected = populate(nodes, output)
     assert expected["keys"]["=logged/plain"]["revision"] < (START_SECONDS + 3600) * 10**6, "the clock was not set back"
     for node in nodes[:2]:
         verify_files(node)
@@ -212,7 +272,7 @@ def generate(binary, scratch, output):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("binary", help="the release's sloop binary, dynamically linked")
+    parser.add_argument("binary", help="the release's sloop binary: a release build, dynamically linked")
     parser.add_argument("output", type=Path, help="the directory to create")
     arguments = parser.parse_args()
     if arguments.output.exists():

@@ -1,4 +1,4 @@
-//! Reads the data directories and the backup of every release, which `tests/releases/generate.py` has recorded.
+//! Reads the data directories and the backups of every release, which `tests/releases/generate.py` has recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -15,7 +15,7 @@ use sloop_replication::ids::ClusterVersion;
 use super::change_feed;
 use super::test_cluster::{MIXED_CORES, TestCluster};
 use crate::command::{Run, sloop};
-use crate::harness::{NodeBuilder, TestNode, base64, eventually, list_files, set_cluster_version, sleep};
+use crate::harness::{NodeBuilder, TestNode, base64, copy_dir, eventually, list_files, set_cluster_version, sleep};
 use crate::redis::RedisClient;
 
 /// The CRC-32C of each release's files. Never change an entry: users have such data, so fix the code that reads it.
@@ -24,6 +24,7 @@ const CHECKSUMS: &[(&str, u32)] =
 
 /// The contents of `expected.json`.
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Expected {
     /// Minimum number of hints that n0 and n1 store for n2.
     hints: f64,
@@ -31,6 +32,11 @@ struct Expected {
     /// Redis commands and their replies, one for each Redis key.
     redis: BTreeMap<String, String>,
     changes: Option<ExpectedChanges>,
+    /// Recorded from version 5 on.
+    cluster_version: Option<u16>,
+    /// The files that `backup.gz` continues, starting with the full backup.
+    #[serde(default)]
+    earlier_backups: Vec<String>,
 }
 
 /// A cursor of the change feed, and the keys that were written after it.
@@ -55,6 +61,14 @@ struct ExpectedKey {
     fields_expire_at_millis: Option<u64>,
     /// The name of a counter that was added to and then removed.
     removed_counter: Option<String>,
+    bill: Option<Bill>,
+}
+
+/// A read of the counter `n`, which has been added to since.
+#[derive(Deserialize)]
+struct Bill {
+    context: String,
+    count: i64,
 }
 
 impl Expected {
@@ -100,6 +114,16 @@ impl Expected {
             if let Some(counters) = &expected.counters {
                 node.run(&["patch", key, "--add", "n=1"]).ok();
                 assert_eq!(node.get(&format!("/kv/{key}")).ok()["counters"]["n"], counters["n"].as_i64().unwrap() + 1);
+            }
+            if let Some(bill) = &expected.bill {
+                let path = format!("/kv/{key}");
+                let count = || node.get(&path).ok()["counters"]["n"].as_i64().unwrap();
+                let remainder = count() - bill.count;
+                // The second delete has nothing left to take.
+                for _ in 0..2 {
+                    node.request("DELETE", &path, &[("X-Sloop-Context", bill.context.as_str())], b"").ok();
+                    assert_eq!(count(), remainder, "{key}");
+                }
             }
             if let Some(name) = &expected.removed_counter {
                 node.run(&["patch", key, "--add", &format!("{name}=1")]).ok();
@@ -283,7 +307,8 @@ fn cluster_starts_on_data_of_every_release() {
         for node in cluster.nodes() {
             expected.check_reads(node);
         }
-        assert_eq!(cluster_version(cluster.node(0)), ClusterVersion::PREVIOUS.0);
+        let migrated_version = expected.cluster_version.unwrap_or(0).max(ClusterVersion::PREVIOUS.0);
+        assert_eq!(cluster_version(cluster.node(0)), migrated_version);
         cluster.admin(0, &["finalize-upgrade", "--yes"]);
         eventually("all nodes use the new formats", || {
             cluster.nodes().all(|node| cluster_version(node) == ClusterVersion::LATEST.0)
@@ -302,5 +327,14 @@ fn backup_of_every_release_is_restored() {
         node.run(&["backup", "verify", backup.to_str().unwrap()]).ok();
         node.run(&["backup", "restore", backup.to_str().unwrap()]).ok();
         expected.check_reads(&node);
+
+        // The other backups are restorable too, and the newest one needs each of them.
+        for earlier in &expected.earlier_backups {
+            node.run(&["backup", "verify", release.join(earlier).to_str().unwrap()]).ok();
+            let copy = tempfile::tempdir().unwrap();
+            copy_dir(&release, copy.path());
+            fs::remove_file(copy.path().join(earlier)).unwrap();
+            node.run(&["backup", "verify", copy.path().join("backup.gz").to_str().unwrap()]).expect_error(1, earlier);
+        }
     }
 }

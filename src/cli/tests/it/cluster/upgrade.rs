@@ -24,6 +24,8 @@ struct LoadedCluster {
     cluster: TestCluster,
     recorder: Recorder,
     clients: [ClientGroup; 2],
+    /// The value of the counter that [`LoadedCluster::recount`] changes.
+    count: usize,
 }
 
 impl LoadedCluster {
@@ -37,7 +39,7 @@ impl LoadedCluster {
         let workload = ClientWorkload::Registers("=");
         let registers = GroupConfig { id: 0, clients: 3, workload, options: Default::default(), schedule: None };
         let clients = [recorder.start_clients(&addresses), recorder.start(&addresses, &registers).unwrap()];
-        LoadedCluster { cluster, recorder, clients }
+        LoadedCluster { cluster, recorder, clients, count: 0 }
     }
 
     fn serve(&mut self) {
@@ -45,6 +47,31 @@ impl LoadedCluster {
         let writes = self.recorder.counts().writes + WRITES_PER_STEP;
         self.recorder.wait_until(&self.clients[0], "the clients make progress", |counts| counts.writes >= writes);
         self.recorder.assert_no_failures();
+    }
+
+    /// Adds to a counter through each running node, removes it, and adds again. Each write reaches all of them before
+    /// the next one starts, so the count must be exact at any cluster version.
+    fn recount(&mut self) {
+        self.cluster.wait_for_liveness();
+        let running = self.cluster.running();
+        let path = format!("/kv/recounted?w={}&deadline_ms=30000", running.len());
+        let patch = |index, body: &str| self.cluster.node(index).request("PATCH", &path, &[], body.as_bytes()).ok();
+        for &index in &running {
+            patch(index, r#"{"add": {"n": 100}}"#);
+        }
+        self.check_count(self.count + 100 * running.len());
+        patch(running[0], r#"{"remove": ["n"]}"#);
+        for &index in &running {
+            patch(index, r#"{"add": {"n": 1}}"#);
+        }
+        self.count = running.len();
+        self.check_count(self.count);
+    }
+
+    fn check_count(&self, count: usize) {
+        for node in self.cluster.nodes() {
+            assert_eq!(node.get("/kv/recounted?deadline_ms=30000").ok()["counters"]["n"], count);
+        }
     }
 
     /// Restarts each node with `program`. One of them is killed, so that its log is replayed.
@@ -57,10 +84,12 @@ impl LoadedCluster {
                 self.cluster.stop(index);
             }
             self.serve();
+            self.recount();
             self.cluster.start(index);
             self.cluster.sloop(index, &["wait", "--for", "ready", "--timeout", "60s"]).ok();
             self.cluster.wait_for_convergence(index);
             self.serve();
+            self.recount();
         }
     }
 
@@ -136,6 +165,7 @@ fn upgrade_and_downgrade_fail_no_request() {
     billing.verify(&loaded.cluster);
     assert!(change_feed::catch_up(&loaded.cluster, 0).contains("=db0/session"));
     loaded.grow();
+    loaded.check_count(loaded.count);
     loaded.cluster.sloop(3, &patch).ok();
     assert_eq!(loaded.redis(0, "HGET session visits"), "1");
     assert_eq!(loaded.redis(3, "ZADD scores 2 ann 1 bob"), ":2");

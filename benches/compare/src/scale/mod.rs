@@ -59,8 +59,8 @@ pub(crate) struct Options {
     /// directory for the stores' files, which must be on a disk (target)
     #[argh(option, default = "PathBuf::from(\"target\")")]
     dir: PathBuf,
-    /// directory for the results (benches/compare/runs)
-    #[argh(option, default = "PathBuf::from(\"benches/compare/runs\")")]
+    /// directory for the results (results)
+    #[argh(option, default = "PathBuf::from(\"results\")")]
     out: PathBuf,
 }
 

@@ -214,7 +214,7 @@ impl VersionSet {
         versions.retain(|version| !is_replaced(&after.history, version));
         versions.append(&mut after.versions);
         versions.sort_by_key(|version| version.dot);
-        after.versions = versions;
+        after.versions = versions.into();
         if may_grow {
             self.check_field_limits(&after, patch.is_restore)?;
         }

@@ -22,6 +22,7 @@
 //! reusing an actor loses data.
 
 mod version;
+mod sized_versions;
 mod history;
 mod version_set;
 mod write;

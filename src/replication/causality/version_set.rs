@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 
 use super::context::{Extension, VisibleOperation, encode_token, fit_in_token};
 use super::key_ttl::Expiries;
+use super::sized_versions::SizedVersions;
 use super::{CausalHistory, Context, ContextKey, DotRange, Operation, OperationHash, Removals, Version};
 use crate::causality::digest::Digest;
 use crate::ids::ClusterVersion;
@@ -26,7 +27,7 @@ use crate::limits::MIN_LARGE_SET_BYTES;
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct VersionSet {
     pub(super) history: CausalHistory,
-    pub(super) versions: SmallVec<[Version; 1]>,
+    pub(super) versions: SizedVersions,
     /// For a head, the total size of the values that it omits. Otherwise 0.
     pub(super) omitted_bytes: usize,
 }
@@ -66,14 +67,14 @@ impl VersionSet {
         }
         match versions.iter().find(|version| is_replaced(&history, version)) {
             Some(version) => Err(InvalidVersionSet::Replaced(version.dot)),
-            None => Ok(VersionSet { history, versions, omitted_bytes: 0 }),
+            None => Ok(VersionSet { history, versions: versions.into(), omitted_bytes: 0 }),
         }
     }
 
     /// Builds a version set without checking its invariants, to test the code that detects violations.
     #[cfg(feature = "test-util")]
     pub fn unchecked(history: CausalHistory, versions: impl IntoIterator<Item = Version>) -> VersionSet {
-        VersionSet { history, versions: versions.into_iter().collect(), omitted_bytes: 0 }
+        VersionSet { history, versions: SmallVec::from_iter(versions).into(), omitted_bytes: 0 }
     }
 
     /// Returns the causal history.
@@ -162,7 +163,7 @@ impl VersionSet {
         let versions: SmallVec<[Version; 1]> =
             self.versions.iter().filter(|version| is_seen(version)).cloned().collect();
         let history = versions.iter().map(|version| DotRange::single(version.dot)).collect();
-        VersionSet { history, versions, omitted_bytes: 0 }.context()
+        VersionSet { history, versions: versions.into(), omitted_bytes: 0 }.context()
     }
 
     /// Encodes [`VersionSet::context`] as a context token, truncating a history that is too long.
@@ -207,10 +208,9 @@ impl VersionSet {
     }
 
     /// Returns the size in bytes that counts towards the per-key size limit: versions plus history.
+    #[inline]
     pub fn bytes(&self) -> usize {
-        self.versions.iter().map(Version::bytes).sum::<usize>()
-            + self.omitted_bytes
-            + 16 * (self.history.ranges().len() + self.history.replaced().len())
+        self.versions.bytes() + self.omitted_bytes + 16 * (self.history.ranges().len() + self.history.replaced().len())
     }
 
     /// Returns whether the set has at least [`MIN_LARGE_SET_BYTES`].
@@ -287,7 +287,7 @@ impl VersionSet {
             // A rank identifies one register. An expired value stays dropped, and the contents only break ties between
             // inconsistent copies.
             let order = |&side: &&'a VersionSet| {
-                (side.rank(), side.with_values().next().is_none(), !side.is_head(), &side.versions, &side.history)
+                (side.rank(), side.with_values().next().is_none(), !side.is_head(), side.as_slice(), &side.history)
             };
             return std::cmp::max_by_key(self, other, order).clone();
         }
@@ -297,7 +297,7 @@ impl VersionSet {
         if !history.replaced().is_empty() {
             versions.retain(|version| !is_replaced(&history, version));
         }
-        let mut merged = VersionSet { history, versions, omitted_bytes: 0 };
+        let mut merged = VersionSet { history, versions: versions.into(), omitted_bytes: 0 };
         // The result is a head too if it lacks a value, so that nothing can mistake it for a complete set.
         for side in [self, other] {
             if side.is_head() && side.with_values().any(|(version, _)| merged.contains(version.dot)) {
@@ -347,7 +347,7 @@ impl VersionSet {
     #[must_use]
     pub fn without_values(&self) -> VersionSet {
         let mut result = VersionSet { omitted_bytes: 0, ..self.clone() };
-        for version in &mut result.versions {
+        for version in result.versions.iter_mut() {
             version.value = None;
         }
         result
@@ -408,7 +408,7 @@ impl VersionSet {
             }
         }
         let Some(latest) = self.versions.iter().max_by_key(|version| version.logical_time) else { return all };
-        let before = before.map_or(&[][..], |before| &before.versions);
+        let before = before.map_or(&[][..], VersionSet::as_slice);
         let with_operation = before.iter().chain(&incoming.versions).filter(|version| version.operation().is_some());
         for removed in with_operation.filter(|version| !self.contains(version.dot)) {
             let operation = removed.operation().map(Operation::hash);

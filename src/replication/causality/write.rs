@@ -5,7 +5,7 @@ use sloop_wire::limits::{
 };
 use sloop_wire::message::VersionLimit;
 use sloop_wire::types::{Dot, DotList, Value, WallTime};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::version_set::is_replaced;
 use super::{CausalHistory, Context, DotRange, Operation, OperationHash, Version, VersionExtras, VersionSet};
@@ -107,8 +107,8 @@ impl VersionSet {
             VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, ..VersionExtras::default() }
                 .boxed();
         let is_put = value.is_some();
-        let versions = smallvec![Version { dot, value, written_at, logical_time, extras }];
-        let mut delta = VersionSet { history, versions, omitted_bytes: 0 };
+        let version = Version { dot, value, written_at, logical_time, extras };
+        let mut delta = VersionSet { history, versions: SmallVec::from_buf([version]).into(), omitted_bytes: 0 };
         // Fast path: most writes have seen all stored versions, so their delta is the new state.
         let replaces_all =
             delta.supersedes(self) && !delta.versions.iter().any(|version| is_replaced(&delta.history, version));

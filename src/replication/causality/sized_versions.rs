@@ -1,0 +1,115 @@
+//! A list of versions that remembers its size.
+
+use std::fmt;
+use std::ops::{Deref, DerefMut};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+use smallvec::SmallVec;
+
+use super::Version;
+
+/// The versions of a [`VersionSet`](super::VersionSet). The queues, the log and the memtable of each replica all need
+/// the size of a write, so it is computed once. Any mutable access resets it.
+#[derive(Default)]
+pub(super) struct SizedVersions {
+    versions: SmallVec<[Version; 1]>,
+    /// The result of [`SizedVersions::bytes`], or 0 if it is unknown. It is atomic because threads share version sets.
+    bytes: AtomicUsize,
+}
+
+impl SizedVersions {
+    /// Returns the sum of [`Version::bytes`].
+    #[inline]
+    pub(super) fn bytes(&self) -> usize {
+        match self.bytes.load(Relaxed) {
+            0 => self.measure(),
+            bytes => bytes,
+        }
+    }
+
+    fn measure(&self) -> usize {
+        let bytes = self.versions.iter().map(Version::bytes).sum();
+        self.bytes.store(bytes, Relaxed);
+        bytes
+    }
+}
+
+impl From<SmallVec<[Version; 1]>> for SizedVersions {
+    #[inline]
+    fn from(versions: SmallVec<[Version; 1]>) -> SizedVersions {
+        SizedVersions { versions, bytes: AtomicUsize::new(0) }
+    }
+}
+
+impl Deref for SizedVersions {
+    type Target = SmallVec<[Version; 1]>;
+
+    #[inline]
+    fn deref(&self) -> &Self::Target {
+        &self.versions
+    }
+}
+
+impl DerefMut for SizedVersions {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        *self.bytes.get_mut() = 0;
+        &mut self.versions
+    }
+}
+
+impl<'a> IntoIterator for &'a SizedVersions {
+    type Item = &'a Version;
+    type IntoIter = std::slice::Iter<'a, Version>;
+
+    #[inline]
+    fn into_iter(self) -> Self::IntoIter {
+        self.versions.iter()
+    }
+}
+
+impl Clone for SizedVersions {
+    #[inline]
+    fn clone(&self) -> SizedVersions {
+        self.versions.clone().into()
+    }
+}
+
+impl PartialEq for SizedVersions {
+    fn eq(&self, other: &SizedVersions) -> bool {
+        self.versions == other.versions
+    }
+}
+
+impl Eq for SizedVersions {}
+
+impl fmt::Debug for SizedVersions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.versions.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_wire::types::{Dot, Value, WallTime};
+    use smallvec::smallvec;
+
+    use super::*;
+
+    #[test]
+    fn size_follows_changes() {
+        let value = Some(Value::new("value").unwrap());
+        let version = Version { dot: Dot::NONE, value, written_at: WallTime(0), logical_time: 0, extras: None };
+        let mut list = SizedVersions { versions: smallvec![version.clone()], ..SizedVersions::default() };
+        let unmeasured = list.clone();
+        assert_eq!(list.bytes(), version.bytes());
+        assert_eq!(list, unmeasured);
+        list.push(version.clone());
+        assert_eq!(list.bytes(), 2 * version.bytes());
+        list[0].value = None;
+        assert_eq!(list.bytes(), 2 * version.bytes() - "value".len());
+        list.clear();
+        assert_eq!(list.bytes(), 0);
+    }
+}

@@ -175,8 +175,29 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`DecodeError::Truncated`], or [`DecodeError::UnknownTag`] for a number above 64 bits.
-    #[inline]
+    #[inline(always)]
     pub fn varint(&mut self, what: &'static str) -> Result<u64> {
+        const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
+        if let [byte @ 0..0x80, rest @ ..] = self.rest {
+            self.rest = rest;
+            return Ok(u64::from(*byte));
+        }
+        let Some(bytes) = self.rest.first_chunk() else { return self.varint_bytewise(what) };
+        let word = u64::from_le_bytes(*bytes);
+        let last_bytes = !word & HIGH_BITS;
+        if last_bytes == 0 {
+            return self.varint_bytewise(what);
+        }
+        self.rest = &self.rest[last_bytes.trailing_zeros() as usize / 8 + 1..];
+        // Drop the bytes after the last one, and close the gaps between the groups of 7, then 14, then 28 bits.
+        let mut number = word & (last_bytes ^ (last_bytes - 1));
+        number = (number & 0x007f_007f_007f_007f) | ((number & 0x7f00_7f00_7f00_7f00) >> 1);
+        number = (number & 0x0000_3fff_0000_3fff) | ((number & 0x3fff_0000_3fff_0000) >> 2);
+        Ok((number & 0x0fff_ffff) | ((number >> 32) << 28))
+    }
+
+    /// Reads a varint that has more than 8 bytes, or is close to the end of the input.
+    fn varint_bytewise(&mut self, what: &'static str) -> Result<u64> {
         let mut number = 0;
         for (i, &byte) in self.rest.iter().enumerate() {
             // The tenth byte has room for one bit, and is the last one.
@@ -203,7 +224,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Fails like [`Reader::count`] or [`Reader::varint`].
-    #[inline]
+    #[inline(always)]
     pub fn varint_count(&mut self, what: &'static str, max: usize, min_item_bytes: usize) -> Result<usize> {
         let found = self.varint(what)?;
         self.checked_count(what, found, max, min_item_bytes)
@@ -439,6 +460,21 @@ pub fn get_field(from: &mut Reader) -> Result<Option<Field>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_varint_does_not_depend_on_what_follows() {
+        for shift in 0..u64::BITS {
+            for number in [1 << shift, u64::MAX >> shift, 0x9e37_79b9_7f4a_7c15 >> shift] {
+                for following in [&[][..], &[0; 3], &[0; 8], &[0x7f; 8], &[0xff; 8]] {
+                    let mut bytes = vec![];
+                    put_varint(&mut bytes, number);
+                    bytes.extend_from_slice(following);
+                    let mut reader = Reader::new(&bytes);
+                    assert_eq!((reader.varint("number"), reader.remaining()), (Ok(number), following.len()));
+                }
+            }
+        }
+    }
 
     #[test]
     fn a_varint_has_at_most_64_bits() {

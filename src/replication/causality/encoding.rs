@@ -455,12 +455,12 @@ fn get_version(from: &mut Reader) -> Result<Version> {
         dot,
         written_at,
         logical_time: from.varint("logical time")?,
-        extras: if flags & !HAS_VALUE == 0 { None } else { get_extras(from, flags, written_at)?.boxed() },
+        extras: if flags & !HAS_VALUE == 0 { None } else { get_extras(from, flags, written_at)? },
         value: if flags & HAS_VALUE == 0 { None } else { Some(get_value(from)?) },
     })
 }
 
-fn get_extras(from: &mut Reader, flags: u8, written_at: WallTime) -> Result<VersionExtras> {
+fn get_extras(from: &mut Reader, flags: u8, written_at: WallTime) -> Result<Option<Box<VersionExtras>>> {
     let expires_at = if flags & HAS_EXPIRY == 0 { None } else { Some(WallTime(from.varint("expires at")?)) };
     let operation = if flags & HAS_OPERATION == 0 { None } else { Some(get_operation(from)?) };
     let count = if flags & HAS_REPLACED == 0 { 0 } else { from.u8("replaced operations")? };
@@ -472,16 +472,8 @@ fn get_extras(from: &mut Reader, flags: u8, written_at: WallTime) -> Result<Vers
     let register = if flags & HAS_REGISTER == 0 { None } else { Some(Box::new(get_register(from)?)) };
     let (field, marker) =
         if flags & HAS_FIELD == 0 { (None, None) } else { get_stored_field(from, flags & HAS_VALUE != 0, written_at)? };
-    Ok(VersionExtras {
-        expires_at,
-        operation,
-        is_retry: flags & IS_RETRY != 0,
-        replicas_read,
-        replaced,
-        register,
-        field,
-        marker,
-    })
+    let is_retry = flags & IS_RETRY != 0;
+    Ok(VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register, field, marker }.boxed())
 }
 
 fn get_operation(from: &mut Reader) -> Result<Operation> {

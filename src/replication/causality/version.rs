@@ -152,8 +152,18 @@ impl Marker {
 
 impl VersionExtras {
     /// Boxes the attributes, or returns `None` if all are empty.
+    #[inline(always)]
     pub fn boxed(self) -> Option<Box<VersionExtras>> {
-        (self.field.is_some() || self != VersionExtras::default()).then(|| Box::new(self))
+        let VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register, field, marker } = &self;
+        let is_used = field.is_some()
+            || operation.is_some()
+            || register.is_some()
+            || expires_at.is_some()
+            || *is_retry
+            || *replicas_read > 0
+            || !replaced.is_empty()
+            || marker.is_some();
+        is_used.then(|| Box::new(self))
     }
 }
 

@@ -87,6 +87,9 @@ impl CausalHistory {
 
     /// Returns whether this history contains all dots and replaced operations of `other`.
     pub fn descends(&self, other: &CausalHistory) -> bool {
+        if other.replaced.is_empty() {
+            return self.covers_all(other);
+        }
         let mut both = self.clone();
         both.join(other);
         both == *self

@@ -253,13 +253,17 @@ impl VersionSet {
             && !self.versions.iter().any(|version| older.history.covers(version.dot))
     }
 
-    /// Returns whether `self` has built on all of `older`, as a patch does. If so, the join equals `self`.
+    /// Returns whether `self` equals or builds on all of `older`, as a patch does. If so, the join equals `self`.
     pub fn includes(&self, older: &VersionSet) -> bool {
-        let survives = |version: &Version| match older.version(version.dot) {
-            Some(stored) => stored.is_tombstone() == version.is_tombstone(),
-            None => !older.history.covers(version.dot),
+        let mut stored = older.as_slice();
+        let survives = |version: &Version| {
+            stored = &stored[stored.iter().take_while(|other| other.dot < version.dot).count()..];
+            match stored.first().filter(|other| other.dot == version.dot) {
+                Some(same) => same.is_tombstone() == version.is_tombstone(),
+                None => !older.history.covers(version.dot),
+            }
         };
-        self.versions.len() > 1
+        self.register().is_none()
             && older.register().is_none()
             && !older.is_head()
             && self.history.descends(&older.history)

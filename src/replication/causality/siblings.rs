@@ -16,6 +16,7 @@ impl VersionSet {
         let mut counters = Vec::new();
         for (i, version) in self.versions.iter().enumerate() {
             if version.is_counter() {
+                counters.reserve(self.versions.len() - i);
                 counters.push(version);
             } else if let Some(value) = self.visible_value(i, now, &expiries) {
                 siblings.push(sibling(version, value.clone(), expiries.of_version(version)));

@@ -7,6 +7,7 @@
 //! An actor that finds no sum of its own starts a new one, to which no older floor applies. The old sum is then
 //! *closed*: it can never grow again, so whoever has seen all of its versions can forget its floor.
 
+use bytes::Bytes;
 use sloop_wire::types::{ActorId, Dot, Value, WallTime};
 
 use super::{Marker, Removals, Version};
@@ -94,7 +95,8 @@ impl Count {
     /// Returns the count as clients get it, in decimal. It saturates if concurrent adds have overflowed together.
     pub(super) fn to_decimal(&self, older: i64) -> Value {
         let count = self.total(older).clamp(i64::MIN.into(), i64::MAX.into()) as i64;
-        Value::new(count.to_string()).expect("a number is a valid value")
+        Value::new(Bytes::copy_from_slice(itoa::Buffer::new().format(count).as_bytes()))
+            .expect("a number is a valid value")
     }
 }
 

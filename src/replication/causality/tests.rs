@@ -103,6 +103,7 @@ proptest! {
             for versions in world.version_sets() {
                 for older in &earlier {
                     prop_assert!(!versions.supersedes(older) || versions.join(older) == versions);
+                    prop_assert!(!versions.includes(older) || versions.join(older) == versions);
                     prop_assert_eq!(versions.is_in_sync(older), versions.digest() == older.digest());
                 }
                 if !earlier.contains(&versions) {

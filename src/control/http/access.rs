@@ -17,7 +17,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use sloop_replication::pause::STUCK_AFTER;
+use sloop_replication::pause::{MIN_STALL, STUCK_AFTER};
 use sloop_runtime::net::auth::{Access, NODE, Permission};
 use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_runtime::worker::mailbox::HttpClient;
@@ -200,21 +200,23 @@ impl AppState {
     }
 }
 
-/// Sends a write to its shard. If that returns it after a stall, sends it once more, unless the client has hung up.
+/// Sends a write to its shard, and again whenever that returns it after a stall, unless the client has hung up.
 async fn write(workers: &WorkerHandle, socket: &ClientSocket, mut request: KeyRequest) -> Outcome {
-    let started_at = Instant::now();
-    let outcome = workers.request_from(request.clone(), socket.last_heard()).await;
-    let has_stalled = matches!(outcome, Err(ServerError::Overloaded { cause: Some(Refusal::CoreStalled), .. }));
-    if !has_stalled || socket.last_heard().is_some() {
-        return outcome;
+    loop {
+        let started_at = Instant::now();
+        let outcome = workers.request_from(request.clone(), socket.last_heard()).await;
+        let has_stalled = matches!(outcome, Err(ServerError::Overloaded { cause: Some(Refusal::CoreStalled), .. }));
+        let waited = started_at.elapsed();
+        // A full mailbox has the same cause, but refuses at once.
+        if !has_stalled || waited < MIN_STALL || socket.last_heard().is_some() {
+            return outcome;
+        }
+        let time_left = request.time_left(waited)?;
+        request.add_age(waited);
+        if let Some(options) = request.options_mut() {
+            options.timeout_ms = u32::try_from(time_left.as_millis()).unwrap_or(u32::MAX).max(1);
+        }
     }
-    let waited = started_at.elapsed();
-    let time_left = request.time_left(waited)?;
-    request.add_age(waited);
-    if let Some(options) = request.options_mut() {
-        options.timeout_ms = u32::try_from(time_left.as_millis()).unwrap_or(u32::MAX).max(1);
-    }
-    workers.request(request).await
 }
 
 /// Returns the bearer token of a request.

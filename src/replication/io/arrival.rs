@@ -45,8 +45,8 @@ pub struct Arrival {
     /// Whether the sender would try another node after an error. A Redis client would not.
     pub can_fail_over: bool,
     /// If a stall ends after this time, a write that has not been stored goes back to its sender, because only that can
-    /// tell whether the client is still there. A write is spared once it is older than a stall, so that it completes
-    /// even on a node that keeps stalling.
+    /// tell whether the client is still there. Each attempt may wait for as long as the write had before, so that it
+    /// completes even on a node that keeps stalling.
     pub returns_after: Instant,
 }
 
@@ -65,7 +65,7 @@ impl Arrival {
     /// Returns [`Arrival::returns_after`] for a write that had this `age` when its client was last known to be there.
     #[inline]
     pub fn returns_after(checked_at: Instant, age: Duration) -> Instant {
-        if age < MIN_STALL { checked_at + MIN_STALL } else { Instant(u64::MAX) }
+        checked_at + age.max(MIN_STALL)
     }
 
     /// Returns the arrival of a first attempt that has just been sent.
@@ -142,5 +142,19 @@ mod tests {
         assert_eq!(arrival.deadline, Instant(700_000));
         assert_eq!(arrival.check(Instant(699_999), &request), Ok(()));
         assert_eq!(arrival.check(arrival.deadline, &request), Err(ServerError::TooLate { waited_ms: 1_000 }));
+    }
+
+    #[test]
+    fn forwarded_write_returns_after_a_stall_that_is_longer_than_its_age() {
+        let returns = |age_ms, stall_ms| {
+            let options = RequestOptions { age_ms, ..RequestOptions::default() };
+            let request = Request::Get(Get { options, ..Get::new(Key::new("a").unwrap()) });
+            let (now, mut pauses) = (Instant(10_000_000), Pauses::default());
+            pauses.stalled_until = Some(now);
+            let forward = PeerRequest::Forward(Box::new(request));
+            Arrival::of_peer_request(now, &forward, 0, |_| Duration::from_millis(stall_ms)).has_stalled(&pauses)
+        };
+        assert_eq!([returns(0, 100), returns(0, 101)], [false, true]);
+        assert_eq!([returns(400, 400), returns(400, 401)], [false, true]);
     }
 }

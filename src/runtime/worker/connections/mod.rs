@@ -302,7 +302,7 @@ impl Connections {
     fn poll(&mut self, worker: &mut Worker) {
         self.events.extend(self.poller.poll());
         let has_hang_ups = self.events.iter().any(|event| event.hung_up);
-        if has_hang_ups {
+        if !self.events.is_empty() {
             // The cached time may be from before a stall.
             worker.refresh_clock();
         }

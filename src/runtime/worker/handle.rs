@@ -90,10 +90,13 @@ impl WorkerHandle {
         let (_, permits) = &self.workers[core.index()];
         let permit = timeout(request.timeout(), permits.acquire(tenant, 1)).await;
         let _permit = permit.map_err(|_elapsed| ServerError::overloaded(Refusal::HttpLimit))?;
-        let limit = arrival.deadline.since(self.clock.instant()) + RESPONSE_GRACE;
-        let (reply, response) = oneshot::channel();
+        let (reply, mut response) = oneshot::channel();
         self.send_request(core, ControlRequest::Request { tenant, client, request, arrival, reply })?;
-        receive_within(limit, response).await?
+        match timeout(arrival.deadline.since(self.clock.instant()), &mut response).await {
+            Ok(received) => received.unwrap_or(Err(ServerError::QuorumNotMet { needed: 1, got: 0 })),
+            // The grace period starts only now, so that a stall of the whole process does not use it up.
+            Err(_elapsed) => receive_within(RESPONSE_GRACE, response).await?,
+        }
     }
 
     /// Flushes all durable writes to the LSM tree. Fails if a flush fails or a mailbox is full.

@@ -216,8 +216,15 @@ impl TestNode {
         Exit { status: self.process.try_wait().unwrap().expect("the node has exited"), stderr: self.log() }
     }
 
+    /// Sends a signal. After SIGSTOP, waits until all threads have stopped, since on a busy machine some keep serving.
     pub(crate) fn signal(&self, signal: Signal) {
         self.process.signal(signal);
+        if signal == Signal::STOP {
+            eventually("the node is paused", || {
+                let mut threads = self.procfs().tasks().unwrap().flatten().flat_map(|task| task.stat());
+                threads.all(|stat| stat.state == 'T')
+            });
+        }
     }
 
     pub(crate) fn is_running(&mut self) -> bool {

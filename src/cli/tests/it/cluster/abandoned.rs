@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use rustix::net::sockopt::set_socket_send_buffer_size;
 use rustix::process::Signal;
+use sloop_loadgen::now;
 use sloop_replication::pause::MIN_STALL;
 use sloop_wire::message::{ClientRequest, Put, Request, RequestOptions, WriteMode};
 use sloop_wire::types::{Key, Value};
@@ -61,9 +62,6 @@ fn during_stall<T>(node: &TestNode, action: impl FnOnce() -> T) -> T {
 /// Runs `action` while the node is paused, and resumes the node `after` that.
 fn during_pause<T>(node: &TestNode, after: Duration, action: impl FnOnce() -> T) -> T {
     node.signal(Signal::STOP);
-    let process = procfs::process::Process::new(node.pid().cast_signed()).unwrap();
-    let is_stopped = || process.tasks().unwrap().flatten().flat_map(|task| task.stat()).all(|stat| stat.state == 'T');
-    eventually("the node is paused", is_stopped);
     let result = action();
     sleep(after);
     node.signal(Signal::CONT);
@@ -174,22 +172,33 @@ fn write_of_a_closed_connection_runs_unless_the_node_has_stalled() {
 #[test]
 fn forwarded_patch_is_dropped_if_its_client_hangs_up_while_the_coordinator_stalls() {
     let cluster = TestCluster::new(2, &["--partitions", "16", "--replicas", "1"]);
-    let [abandoned, awaited] = ["a", "b"].map(|prefix| find_key(&cluster, prefix, |replicas| replicas == [1]));
-    let patch = |key: &str| {
+    let keys = ["fresh", "old", "awaited"].map(|prefix| find_key(&cluster, prefix, |replicas| replicas == [1]));
+    let gateway = cluster.node(0);
+    let patch = |key: &str, age: Duration| {
+        let target = format!("/kv/{key}?deadline_ms=60000&age_ms={}", age.as_millis());
         let headers = "Host: localhost\r\nConnection: close\r\nContent-Type: application/json\r\nContent-Length: 15";
-        send(cluster.node(0).http, format!("PATCH /kv/{key} HTTP/1.1\r\n{headers}\r\n\r\n{{\"add\":{{\"n\":1}}}}"))
+        send(gateway.http, format!("PATCH {target} HTTP/1.1\r\n{headers}\r\n\r\n{{\"add\":{{\"n\":1}}}}"))
     };
-    // The coordinator needs an earlier request to tell how long the next has been in transit.
-    cluster.node(0).delete(&format!("/kv/{abandoned}")).ok();
+    // The coordinator measures the time in transit against the fastest request so far.
+    eventually("a request is forwarded quickly", || {
+        let started = now();
+        gateway.get(&format!("/kv/{}", keys[0])).status == 404 && started.elapsed() < MIN_STALL / 2
+    });
     let sockets = during_pause(cluster.node(1), MIN_STALL * 3, || {
-        let sockets = [patch(&abandoned), patch(&awaited)];
-        eventually("both are forwarded", || cluster.node(0).metric("sloop_requests_in_flight") >= 2.0);
-        sockets[0].shutdown(Shutdown::Write).unwrap();
+        let started = now();
+        // The second is as old as if it had waited through a stall of the gateway.
+        let sockets = [(0, Duration::ZERO), (1, MIN_STALL * 3 / 2), (2, Duration::ZERO)];
+        let sockets = sockets.map(|(index, age)| patch(&keys[index], age));
+        eventually("all are forwarded", || gateway.metric("sloop_requests_in_flight") >= 3.0);
+        for socket in &sockets[..2] {
+            socket.shutdown(Shutdown::Write).unwrap();
+        }
+        // The stall must be longer than the writes have already waited, which a slow gateway adds to.
+        sleep(started.elapsed());
         sockets
     });
     let replies = sockets.map(read_until_closed);
-    let statuses = [abandoned, awaited].map(|key| cluster.node(0).get(&format!("/kv/{key}")).status);
-    assert_eq!(statuses, [404, 200], "{replies:?}");
+    assert_eq!(keys.map(|key| gateway.get(&format!("/kv/{key}")).status), [404, 404, 200], "{replies:?}");
 }
 
 #[test]
@@ -197,13 +206,16 @@ fn half_closed_bulk_load_continues_after_a_pause() {
     const WRITES: usize = 2_000;
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--redis", "127.0.0.1:0"]);
-    // A stall before the first reply would end the load, so the slow first write goes ahead of it.
-    let mut socket = send(node.redis(), redis_set("k", "v"));
-    socket.read_exact(&mut [0; 5]).unwrap();
-    // Writes of one key run one after the other, so most are still waiting when the pause starts.
-    socket.write_all(redis_set("k", "v").repeat(WRITES).as_bytes()).unwrap();
-    socket.shutdown(Shutdown::Write).unwrap();
-    socket.read_exact(&mut [0; 5 * 100]).unwrap();
+    // A stall between the hang-up and the next reply rightly ends a load, so this needs one that is past that point.
+    let mut load = None;
+    eventually("the node replies to a load that it knows to be half-closed", || {
+        // The pause makes the hang-up arrive with the writes, so that every reply follows it.
+        let writes = redis_set("k", "v").repeat(WRITES);
+        let socket = load.insert(during_pause(&node, Duration::ZERO, || send_and_hang_up(node.redis(), writes)));
+        let mut replies = [0; 5 * 100];
+        socket.read_exact(&mut replies).is_ok() && replies == "+OK\r\n".repeat(100).as_bytes()
+    });
+    let socket = load.unwrap();
     during_stall(&node, || ());
     assert_eq!(read_until_closed(socket), "+OK\r\n".repeat(WRITES - 100));
 }
@@ -217,6 +229,8 @@ fn waiters_leave_the_queue_when_they_disconnect() {
         let binary = binary_put("=lock", WriteMode::WaitUntilAbsent, 60_000);
         let http = http_put("=lock?wait=true&deadline_ms=60000", "v");
         for (address, request) in [(node.addr, &binary[..]), (node.http, http.as_bytes())] {
+            // The gauge lags behind, and may still count the previous request.
+            eventually("the node is idle", || in_flight() < 1.0);
             let waiter = send(address, request);
             eventually("the put waits", || in_flight() > 0.0);
             waiter.shutdown(Shutdown::Write).unwrap();

@@ -23,7 +23,7 @@ fn node_that_has_just_been_cut_off_stores_nothing() {
     let cluster = TestCluster::with_proxies(5, &["--partitions", "16"]);
     let key = find_key(&cluster, "session", |replicas| replicas.contains(&0));
     let (node, path) = (cluster.node(0), format!("/kv/{key}?deadline_ms=300"));
-    let context = node.get(&path).headers["x-sloop-context"].clone();
+    let context = node.get(&format!("/kv/{key}")).headers["x-sloop-context"].clone();
     for other in 1..5 {
         cluster.cut(0, other);
     }

@@ -17,9 +17,12 @@ use super::types::{Key, hash_tag};
 /// partitions fit on one page: a caller may never get to the next large one, for which its replicas hold buffers.
 const PREFETCH: u16 = 8;
 
-/// The limit that applies instead of [`PREFETCH`] while pages are empty. Empty pages need no memory, and cost little
-/// more than their system calls.
-const PREFETCH_WHILE_EMPTY: u16 = 32;
+/// The limit that applies instead of [`PREFETCH`] while pages are small. They need hardly any memory, and cost little
+/// more than their system calls, which requests share only if they are in flight together.
+const PREFETCH_WHILE_SMALL: u16 = 32;
+
+/// A page is small if it has no values, and at most this many keys.
+const SMALL_PAGE_KEYS: usize = 32;
 
 /// A position in a listing. Its text form can be stored, and any node can resume from it, even days later.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,8 +139,8 @@ pub struct Pager<E> {
     needs_request: bool,
     /// The number of consecutive pages that have ended their partition.
     final_pages: u16,
-    /// The number of consecutive pages without keys.
-    empty_pages: u16,
+    /// The number of consecutive small pages.
+    small_pages: u16,
     /// Results that have arrived out of order.
     results: BTreeMap<Partition, Result<Page, E>>,
 }
@@ -150,7 +153,7 @@ impl<E> Pager<E> {
             cursor,
             needs_request: false,
             final_pages: 0,
-            empty_pages: 0,
+            small_pages: 0,
             results: BTreeMap::new(),
         }
     }
@@ -167,7 +170,7 @@ impl<E> Pager<E> {
             return Some((Partition(self.cursor.partition), self.cursor.after.clone()));
         }
         let partition = self.next_partition;
-        let prefetch = self.empty_pages.clamp(PREFETCH, PREFETCH_WHILE_EMPTY).min(self.final_pages + 1);
+        let prefetch = self.small_pages.clamp(PREFETCH, PREFETCH_WHILE_SMALL).min(self.final_pages + 1);
         if partition >= self.cursor.end || partition - self.cursor.partition >= prefetch {
             return None;
         }
@@ -186,7 +189,8 @@ impl<E> Pager<E> {
         let result = self.results.remove(&Partition(self.cursor.partition))?;
         self.needs_request = true;
         if let Ok(page) = &result {
-            self.empty_pages = if page.keys.is_empty() { self.empty_pages.saturating_add(1) } else { 0 };
+            let is_small = page.keys.len() <= SMALL_PAGE_KEYS && page.reads.is_empty();
+            self.small_pages = if is_small { self.small_pages.saturating_add(1) } else { 0 };
             self.final_pages = if page.next.is_none() { self.final_pages + 1 } else { 0 };
             self.cursor.after = page.next.clone();
             self.needs_request = page.next.is_some();
@@ -248,19 +252,20 @@ mod tests {
 
     #[test]
     fn only_small_partitions_are_prefetched() {
-        let requests_after = |pages: usize, next: Option<Key>| {
+        let requests_after = |pages: usize, keys: usize, next: Option<Key>| {
             let mut pager = Pager::<()>::new(Cursor::start(Ring::new(64), b""));
             let mut in_flight = 0;
             for _ in 0..pages {
                 in_flight += std::iter::from_fn(|| pager.next_request()).count();
-                let page = Page { keys: vec![key("a")], next: next.clone(), ..Page::default() };
+                let page = Page { keys: vec![key("a"); keys], next: next.clone(), ..Page::default() };
                 pager.on_result(pager.cursor().partition().unwrap(), Ok(page));
                 pager.take().unwrap().unwrap();
             }
             in_flight + std::iter::from_fn(|| pager.next_request()).count() - pages
         };
-        assert_eq!([0, 1, 20].map(|pages| requests_after(pages, None)), [1, 2, 8]);
-        assert_eq!(requests_after(20, Some(key("a"))), 1);
+        assert_eq!([0, 1, 20].map(|pages| requests_after(pages, 100, None)), [1, 2, 8]);
+        assert_eq!([0, 1, 32, 33].map(|keys| requests_after(32, keys, None)), [32, 32, 32, 8]);
+        assert_eq!(requests_after(20, 1, Some(key("a"))), 1);
     }
 
     /// Every page has one key. Pages arrive in the opposite order of their requests, and every third request fails.
@@ -282,7 +287,7 @@ mod tests {
         let mut errors = 0;
         while pager.cursor().partition().is_some() {
             let requested: Vec<_> = std::iter::from_fn(|| pager.next_request()).collect();
-            assert!(requested.len() <= usize::from(PREFETCH));
+            assert!(requested.len() <= usize::from(PREFETCH_WHILE_SMALL));
             for (partition, page) in requested.into_iter().rev().map(page) {
                 requests += 1;
                 pager.on_result(partition, if requests % 3 == 0 { Err(()) } else { Ok(page) });

@@ -1,10 +1,12 @@
 """The parts without I/O, in virtual time."""
 
+import asyncio
 import struct
+from types import SimpleNamespace
 
 import pytest
 
-from sloop import ProtocolError, Ring, RingNode, Unavailable, _commands
+from sloop import ProtocolError, Ring, RingNode, Unavailable, _commands, _core
 from sloop import _protocol as wire
 from sloop._config import Address
 from sloop._hashing import core_of, partition_of, seahash
@@ -254,3 +256,32 @@ def test_change_feed_has_a_standby_and_stays_with_it():
     assert router.route(request, (), 0) == (standby, False)
     router.on_open(Target("a", 0), Address("a", 7600))
     assert router.route(request, (), 60) == (standby, False)
+
+
+@pytest.mark.parametrize(
+    ("keys", "seconds", "expected"),
+    [(0, 0, [64, 128, 256, 512, 64]), (3, 0, [64, 128, 256, 512, 64]), (33, 0, [64] * 16), (0, 1, [64] * 16)],
+)
+def test_listing_asks_for_more_partitions_while_pages_are_small_and_fast(monkeypatch, keys, seconds, expected):
+    chunks = []
+
+    def keys_of(partition):
+        return [b"%d/%d" % (partition, n) for n in range(keys)]
+
+    async def execute(_):
+        return SimpleNamespace(partitions=1024)
+
+    async def execute_all(requests, raise_on_error):
+        chunks.append(len(requests))
+        return [wire.Page(None, b"", keys_of(request.partition)) for request in requests]
+
+    async def list_all():
+        core = SimpleNamespace(execute=execute, execute_all=execute_all, timeout=5)
+        listing, listed = _core.Listing(b"", 1000, None, None), []
+        while (page := await listing.next_page(core)) is not None:
+            listed += page
+        return listed
+
+    monkeypatch.setattr(_core, "monotonic", lambda: seconds * len(chunks))
+    assert asyncio.run(list_all()) == [key for partition in range(1024) for key in keys_of(partition)]
+    assert chunks == expected

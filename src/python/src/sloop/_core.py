@@ -55,6 +55,9 @@ NODE_FAILURES = frozenset({wire.SHUTTING_DOWN, wire.NO_MAJORITY, wire.QUORUM_NOT
 UNFIT_CODES = frozenset({wire.DISK_FULL, wire.WAL_FAILED, wire.NOT_FINALIZED})
 # A listing pipelines the requests for this many partitions, because even an empty one costs a round trip.
 PARTITIONS_IN_FLIGHT = 64
+# That number doubles while the pages have at most this many keys on average, and take at most this part of the timeout.
+SMALL_PAGE_KEYS, FAST_PAGES_SHARE = 32, 0.05
+MAX_PARTITIONS_IN_FLIGHT = 512
 # A linearizable key records these rejections of a retry, so no earlier attempt has applied or ever will.
 FINAL_CODES = frozenset({wire.ALREADY_EXPIRED, wire.PRECONDITION_FAILED, wire.EDIT_REJECTED})
 
@@ -470,6 +473,7 @@ class Listing:
         self._prefix = to_bytes("prefix", prefix, MAX_KEY_BYTES)
         self._options = to_int("page_size", page_size, 1, 1000), quorum, timeout
         self._partitions: range | None = None
+        self._in_flight = PARTITIONS_IN_FLIGHT
         self._pages: deque[tuple[int, Page]] = deque()
         # The partition and position at which the page that was returned last continues.
         self._next: tuple[int, bytes] | None = None
@@ -486,15 +490,25 @@ class Listing:
         if self._next:
             self._pages.appendleft((self._next[0], await core.execute(self._request(*self._next))))
         elif not self._pages:
-            chunk = self._partitions[:PARTITIONS_IN_FLIGHT]
+            chunk = self._partitions[: self._in_flight]
             if not chunk:
                 return None
-            pages = await core.execute_all([self._request(partition, b"") for partition in chunk], raise_on_error=True)
-            self._pages.extend(zip(chunk, pages, strict=True))
-            self._partitions = self._partitions[PARTITIONS_IN_FLIGHT:]
+            self._pages.extend(zip(chunk, await self._first_pages(core, chunk), strict=True))
+            self._partitions = self._partitions[len(chunk) :]
         partition, page = self._pages.popleft()
         self._next = (partition, page.next) if page.next else None
         return page.keys
+
+    async def _first_pages(self, core: Core, chunk: range) -> list[Page]:
+        """Reads the first page of each partition, and decides how many partitions to read next."""
+        requests, started_at = [self._request(partition, b"") for partition in chunk], monotonic()
+        self._in_flight = PARTITIONS_IN_FLIGHT
+        pages: list[Page] = await core.execute_all(requests, raise_on_error=True)
+        # A node reads only a few pages at once, and the timeout of the others runs meanwhile.
+        is_fast = monotonic() - started_at <= FAST_PAGES_SHARE * (requests[0].timeout or core.timeout)
+        if is_fast and sum(len(page.keys) for page in pages) <= SMALL_PAGE_KEYS * len(pages):
+            self._in_flight = min(2 * len(chunk), MAX_PARTITIONS_IN_FLIGHT)
+        return pages
 
     def _request(self, partition: int, after: bytes) -> Request[Page]:
         return _commands.page(partition, self._prefix, after, *self._options)

@@ -13,7 +13,7 @@ use crate::float::Decimal;
 use crate::format::{Format, Gather};
 use crate::parser::{Args, keyword};
 use crate::reply::{put_bulk, put_integer};
-use crate::value::{check_string, decode_string, encode_string};
+use crate::value::{check_string, decode_string, encode_owned_string, encode_string};
 
 const MAX_TTL_MS: u64 = MAX_TTL.as_secs() * 1_000;
 
@@ -297,11 +297,12 @@ pub(crate) fn write(
     } else if end > MAX_VALUE_BYTES {
         return Err(too_long("value", end, MAX_VALUE_BYTES));
     }
-    let mut text = vec![0; end.max(old.len())];
-    text[..old.len()].copy_from_slice(old);
+    let mut text = Vec::with_capacity(end.max(old.len()));
+    text.extend_from_slice(old);
+    text.resize(end.max(old.len()), 0);
     text[start..end].copy_from_slice(arg);
     put_integer(out, text.len() as i64);
-    encode_string(&text).map(Some)
+    encode_owned_string(text).map(Some)
 }
 
 pub(crate) fn integer(arg: &[u8]) -> Result<i64, Error> {

@@ -126,6 +126,15 @@ pub(crate) fn encode_string(text: &[u8]) -> Result<Value, Error> {
     Ok(Value::new(bytes).expect("the length was checked"))
 }
 
+/// Like [`encode_string`], but copies the text only if it has to be escaped.
+pub(crate) fn encode_owned_string(text: Vec<u8>) -> Result<Value, Error> {
+    if text.starts_with(MARKER) {
+        return encode_string(&text);
+    }
+    check_string(&text)?;
+    Ok(Value::new(text).expect("the length was checked"))
+}
+
 /// Returns the fields of a hash, which is empty if its key has no value.
 pub(crate) fn hash_fields(value: Option<&Value>) -> Result<Elements<'_, Field<'_>>, Error> {
     let Some(value) = value else { return Ok(Elements::new(&[], 0)) };
@@ -234,6 +243,16 @@ mod tests {
             let set: SortedSet = scores.iter().map(|&score| Entry { score, member: b"a" }).collect();
             assert_eq!(decode_sorted_set(Some(&encode_sorted_set(&set).unwrap())), Err(Error::WRONG_TYPE));
         }
+    }
+
+    #[test]
+    fn owned_string_is_copied_only_to_escape_it() {
+        let text = vec![b'v'; 100_000];
+        let (address, expected) = (text.as_ptr(), encode_string(&text).unwrap());
+        let value = encode_owned_string(text).unwrap();
+        assert_eq!((value.as_bytes().as_ptr(), &value), (address, &expected));
+        assert_eq!(encode_owned_string(MARKER.to_vec()), encode_string(MARKER));
+        assert!(encode_owned_string(vec![0; MAX_VALUE_BYTES + 1]).is_err());
     }
 
     #[test]

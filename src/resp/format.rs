@@ -50,6 +50,11 @@ impl Format {
         matches!(self, Format::Ok | Format::Applied | Format::Previous | Format::Sum | Format::Output)
     }
 
+    /// Whether the command is a read whose reply describes the value, and does not contain it.
+    pub fn is_summary(self) -> bool {
+        matches!(self, Format::Exists | Format::Length | Format::Type | Format::Expiry { .. })
+    }
+
     /// Whether the command is a write that must leave other types alone.
     pub(crate) fn edits_string(self) -> bool {
         matches!(self, Format::Previous | Format::Sum)

@@ -9,6 +9,13 @@ use super::{Connection, Polled, Protocol, ReceivedRequest};
 use crate::net::batch::{key_bytes, value_bytes};
 use crate::net::redis::{Context, MAX_HELD_BYTES, Next, Session};
 
+/// A smaller value is held until its reply is sent, even if that needs only a part of it.
+const MIN_DROPPED_VALUE_BYTES: usize = 8 * 1024;
+
+/// The size of a dropped value is divided by this before it limits the number of requests in flight. It is held only
+/// during its read, and usually shared with the cache.
+const DROPPED_VALUE_DIVISOR: usize = 8;
+
 impl Connection {
     /// Advances the connection's session by one step, and takes a request from it if one may start. Also returns the
     /// bytes of the replies that it has buffered.
@@ -56,11 +63,22 @@ impl Connection {
     }
 
     /// Passes an outcome to [`Session::on_outcome`], and returns the bytes of the replies that it has buffered.
-    pub fn respond_to_redis(self: &Rc<Self>, cx: Context, position: u64, outcome: Outcome, must_shed: bool) -> usize {
+    pub fn respond_to_redis(
+        self: &Rc<Self>,
+        cx: Context,
+        position: u64,
+        mut outcome: Outcome,
+        must_shed: bool,
+    ) -> usize {
         let Protocol::Redis(session) = &self.protocol else { unreachable!("the request came from a session") };
         let mut session = session.borrow_mut();
         self.in_flight.set(self.in_flight.get() - 1);
-        self.record_response_bytes(value_bytes(&outcome) + key_bytes(&outcome));
+        let mut held_bytes = value_bytes(&outcome);
+        if held_bytes >= MIN_DROPPED_VALUE_BYTES && !must_shed {
+            outcome = session.keep_part(cx, position, outcome);
+            held_bytes = value_bytes(&outcome).max(held_bytes / DROPPED_VALUE_DIVISOR);
+        }
+        self.record_response_bytes(held_bytes + key_bytes(&outcome));
         let bytes = self.stream.enqueue(|out| session.on_outcome(cx, out, position, outcome, must_shed));
         if !self.is_closed() && (self.input_charge.get() > 0 || session.queued_bytes() > 0 || session.must_close()) {
             // The next read updates the charge, or closes the connection.

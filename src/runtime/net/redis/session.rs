@@ -10,8 +10,7 @@ use bytes::{Buf, BytesMut};
 use sloop_replication::ids::ClusterVersion;
 use sloop_replication::io::tenant::Tenant;
 use sloop_resp::{
-    Args, Client, Command, CommandId, Database, Error, Format, OK, Parsed, Parser, Pattern, QUEUED, Requests,
-    credentials,
+    Args, Client, Command, CommandId, Database, Error, OK, Parsed, Parser, Pattern, QUEUED, Requests, credentials,
 };
 use sloop_wire::frame::MAX_REQUEST_FRAME_BYTES;
 use sloop_wire::limits::MAX_GROUP_REQUESTS;
@@ -156,6 +155,11 @@ impl Session {
     /// Returns whether to call [`Session::advance`] again before starting a request, so that more commands share it.
     pub fn should_read_ahead(&self) -> bool {
         self.steps.should_read_ahead()
+    }
+
+    /// Drops the value from an outcome if its command needs only a part. [`Session::on_outcome`] must follow at once.
+    pub fn keep_part(&mut self, cx: Context, position: u64, outcome: Outcome) -> Outcome {
+        self.steps.keep_part(self.client.protocol, cx.cluster_time, position, outcome)
     }
 
     /// Handles the outcome of a request, and appends the replies whose turn has come. `must_shed` says that the worker
@@ -362,10 +366,7 @@ impl Session {
         }
         self.client.tenant = cx.tenant().0;
         match self.client.command(id, args.clone(), self.exec_time.unwrap_or(cx.cluster_time))? {
-            Command::Key(
-                request,
-                format @ (Format::Exists | Format::Length | Format::Type | Format::Expiry { .. }),
-            ) => {
+            Command::Key(request, format) if format.is_summary() => {
                 self.push_partial_read(request, Target::Reply(format), args);
             }
             Command::Key(request, format) => self.steps.push_grouped(request, Target::Reply(format)),

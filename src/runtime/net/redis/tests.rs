@@ -337,6 +337,43 @@ fn reads_share_a_get_while_there_is_memory() {
     assert_eq!(respond(&mut session, found(1)), (1, "+string\r\n".to_owned()));
 }
 
+/// Answers all `commands` with a value of `bytes`, the last one first. Returns the replies until the first reread.
+fn replies_in_reverse(commands: &[&str], bytes: usize) -> (Session, String) {
+    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
+    let (mut session, mut out) = (session(), BytesMut::new());
+    run(&mut session, commands, false);
+    let attempts = Vec::from_iter(std::iter::from_fn(|| session.start(START, 0)));
+    for Attempt { position, .. } in attempts.into_iter().rev() {
+        let outcome = session.keep_part(context(&metrics), position, found(bytes));
+        session.on_outcome(context(&metrics), &mut out, position, outcome, false);
+    }
+    (session, String::from_utf8(out.to_vec()).unwrap())
+}
+
+#[test]
+fn part_of_a_large_value_is_read_once() {
+    let commands = ["EXISTS app:a", "STRLEN app:b", "GETRANGE app:c 1 2", "TTL app:d", "TYPE app:e", "HLEN app:f"];
+    let (session, replies) = replies_in_reverse(&commands, 3_000_000);
+    assert!(replies.starts_with(":1\r\n:3000000\r\n$2\r\n\0\0\r\n:-1\r\n+string\r\n-WRONGTYPE "), "{replies}");
+    assert!(session.is_idle() && session.queued_bytes() == 0);
+}
+
+#[test]
+fn large_part_out_of_turn_is_reread() {
+    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
+    let (mut session, replies) = replies_in_reverse(&["EXISTS app:a", "GETRANGE app:b 1 -1"], 3_000_000);
+    assert_eq!(replies, ":1\r\n");
+    let (position, mut out) = (session.start(START + Duration::from_secs(1), 0).unwrap().position, BytesMut::new());
+    session.on_outcome(context(&metrics), &mut out, position, found(3), false);
+    assert_eq!(&out[..], b"$2\r\n\0\0\r\n");
+}
+
+#[test]
+fn reads_that_share_a_get_keep_its_value() {
+    let (_, replies) = replies_in_reverse(&["EXISTS app:a", "STRLEN app:a"], 100_000);
+    assert_eq!(replies, ":1\r\n:100000\r\n");
+}
+
 #[test]
 fn older_cluster_gets_no_pipelines() {
     let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));

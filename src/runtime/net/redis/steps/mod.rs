@@ -1,5 +1,6 @@
 //! The work that a Redis connection has begun: its requests with their retries, and the replies that wait for them.
 
+mod parts;
 mod runs;
 
 use std::collections::VecDeque;

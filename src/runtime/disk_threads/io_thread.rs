@@ -44,6 +44,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Time without a scan after which the buffers of abandoned listings are freed.
 const READAHEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Queued scans that start within this time share a completion. Each completion preempts the scan thread, and makes the
+/// worker send its responses, which costs more than a small page.
+const SCAN_BATCH_TIME: Duration = Duration::from_millis(1);
+
 /// A job that a worker submits to its I/O threads.
 #[derive(Debug)]
 pub enum IoJob {
@@ -60,13 +64,16 @@ pub enum IoJob {
 /// A key and its versions in the LSM tree.
 pub type Fetched = (Key, Result<Option<Arc<VersionSet>>, Unreadable>);
 
+/// A scan and its page of keys.
+pub type Scanned = (ScanId, Result<ScanPage, Unreadable>);
+
 /// The result of an [`IoJob`]. Jobs may complete in any order.
 #[derive(Debug)]
 pub enum IoCompletion {
     /// The results for some keys of one or more fetches.
     Fetched { fetched: Vec<Fetched>, elapsed: Duration },
-    /// A page of keys.
-    Scanned { id: ScanId, page: Result<ScanPage, Unreadable> },
+    /// The pages of one or more scans.
+    Scanned(Vec<Scanned>),
     /// A page of the change log, or `None` after an I/O error.
     ChangeLogRead { id: ScanId, page: Option<Box<LogPage>> },
     /// A page of a garbage collection queue.
@@ -103,7 +110,7 @@ struct Queues {
 }
 
 /// A job of the scan thread.
-type ScanTask = Box<dyn FnOnce(&IoContext, &mut Readahead) + Send>;
+type ScanTask = Box<dyn FnOnce(&IoContext, &mut Readahead) -> Scanned + Send>;
 
 /// A job of the thread for large values or for flushes. The flag is set once the worker has exited.
 type Task = Box<dyn FnOnce(&IoContext, &AtomicBool) + Send>;
@@ -257,21 +264,42 @@ impl IoContext {
                 tasks.recv_timeout(READAHEAD_TIMEOUT)
             };
             match task {
-                Ok(Some(task)) if !is_closed.load(Relaxed) => task(self, &mut readahead),
+                Ok(Some(task)) if !is_closed.load(Relaxed) => {
+                    let Some(scanned) = self.scan_batch(task, tasks, &mut readahead, SCAN_BATCH_TIME) else { return };
+                    (self.on_completion)(IoCompletion::Scanned(scanned));
+                }
                 Err(RecvTimeoutError::Timeout) => readahead = Readahead::new(self.readahead_bytes),
                 _ => return,
             }
         }
     }
 
-    fn scan(&self, id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey>, readahead: &mut Readahead) {
+    /// Runs a scan, and then those that are queued until `time` is up. Returns `None` if the worker has exited.
+    fn scan_batch(
+        &self,
+        first: ScanTask,
+        queued: &flume::Receiver<Option<ScanTask>>,
+        readahead: &mut Readahead,
+        time: Duration,
+    ) -> Option<Vec<Scanned>> {
+        let started_at = self.clock.instant();
+        let mut scanned = vec![first(self, readahead)];
+        while self.clock.instant().since(started_at) < time
+            && let Ok(task) = queued.try_recv()
+        {
+            scanned.push(task?(self, readahead));
+        }
+        Some(scanned)
+    }
+
+    fn scan(&self, id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey>, readahead: &mut Readahead) -> Scanned {
         let partition = scan.partition;
         let page = self
             .lsm
             .tree_of(partition)
             .scan(self.ring, scan, unflushed, readahead)
             .map_err(|error| self.report_read_error(partition, &error));
-        (self.on_completion)(IoCompletion::Scanned { id, page });
+        (id, page)
     }
 
     fn read_queue(&self, read: QueueRead) {
@@ -362,7 +390,7 @@ mod tests {
     use super::*;
     use crate::fixtures::TIMEOUT;
 
-    fn start(dir: &std::path::Path) -> (IoThreads, flume::Receiver<IoCompletion>) {
+    fn context(dir: &std::path::Path) -> (IoContext, flume::Receiver<IoCompletion>) {
         let lsm = Lsm::open(dir, sloop_store::TreeMap::SINGLE, 1024 * 1024, u64::MAX).unwrap();
         let (done, completions) = flume::unbounded();
         let on_completion = Box::new(move |completion| drop(done.send(completion)));
@@ -378,6 +406,11 @@ mod tests {
             readahead_bytes: 0,
             on_completion,
         };
+        (context, completions)
+    }
+
+    fn start(dir: &std::path::Path) -> (IoThreads, flume::Receiver<IoCompletion>) {
+        let (context, completions) = context(dir);
         (IoThreads::start(context, 1).unwrap(), completions)
     }
 
@@ -411,8 +444,28 @@ mod tests {
         };
         let unflushed = vec![UnflushedKey { key, versions: Some(Arc::default()) }];
         submit(IoJob::Scan { id: ScanId(1), scan, unflushed });
-        assert!(matches!(next(), IoCompletion::Scanned { page: Ok(page), .. } if page.digests.len() == 1));
+        let IoCompletion::Scanned(scanned) = next() else { panic!("no page") };
+        assert!(matches!(&scanned[..], [(ScanId(1), Ok(page))] if page.digests.len() == 1));
         threads.stop();
+    }
+
+    #[test]
+    fn queued_scans_share_a_completion_while_there_is_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let (context, _) = context(dir.path());
+        let task = |id| -> ScanTask { Box::new(move |_, _| (ScanId(id), Ok(ScanPage::default()))) };
+        let (queue, queued) = flume::unbounded();
+        let batch = |time| {
+            let scanned = context.scan_batch(task(0), &queued, &mut Readahead::default(), time)?;
+            Some(Vec::from_iter(scanned.into_iter().map(|(id, _)| id.0)))
+        };
+        for id in 1..=3 {
+            queue.send(Some(task(id))).unwrap();
+        }
+        assert_eq!(batch(Duration::ZERO), Some(vec![0]));
+        assert_eq!(batch(Duration::MAX), Some(vec![0, 1, 2, 3]));
+        queue.send(None).unwrap();
+        assert_eq!(batch(Duration::MAX), None);
     }
 
     #[test]
@@ -420,7 +473,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (threads, completions) = start(dir.path());
         let queues = Arc::clone(&threads.queues);
-        let blocked_scan: ScanTask = Box::new(move |_, _| assert!(!wait_while(|| true, &queues.is_closed)));
+        let blocked_scan: ScanTask = Box::new(move |_, _| {
+            assert!(!wait_while(|| true, &queues.is_closed));
+            (ScanId(1), Ok(ScanPage::default()))
+        });
         threads.queues.scans.send(Some(blocked_scan)).unwrap();
         threads.submitter()(IoJob::Flush { flush: flush(), is_urgent: true });
         assert!(matches!(completions.recv_timeout(TIMEOUT).unwrap(), IoCompletion::Flushed { outcome: Ok(()), .. }));

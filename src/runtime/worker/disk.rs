@@ -101,7 +101,11 @@ impl Worker {
                     self.drain_inputs();
                 }
             }
-            IoCompletion::Scanned { id, page } => self.feed_shard(Input::Scanned { scan: id, page }),
+            IoCompletion::Scanned(scanned) => {
+                for (scan, page) in scanned {
+                    self.feed_shard(Input::Scanned { scan, page });
+                }
+            }
             IoCompletion::ChangeLogRead { id, page: None } => self.feed_shard(Input::ChangeLogUnreadable { id }),
             IoCompletion::ChangeLogRead { id, page } => self.feed_shard(Input::ChangeLogRead { id, page }),
             IoCompletion::QueueRead { partition, page } => self.feed_shard(Input::QueueRead { partition, page }),

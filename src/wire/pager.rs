@@ -141,6 +141,8 @@ pub struct Pager<E> {
     final_pages: u16,
     /// The number of consecutive small pages.
     small_pages: u16,
+    /// The number of consecutive pages without keys.
+    empty_pages: u16,
     /// Results that have arrived out of order.
     results: BTreeMap<Partition, Result<Page, E>>,
 }
@@ -154,6 +156,7 @@ impl<E> Pager<E> {
             needs_request: false,
             final_pages: 0,
             small_pages: 0,
+            empty_pages: 0,
             results: BTreeMap::new(),
         }
     }
@@ -170,7 +173,9 @@ impl<E> Pager<E> {
             return Some((Partition(self.cursor.partition), self.cursor.after.clone()));
         }
         let partition = self.next_partition;
-        let prefetch = self.small_pages.clamp(PREFETCH, PREFETCH_WHILE_SMALL).min(self.final_pages + 1);
+        // A caller that stops after some keys wastes the prefetched pages, so those with keys raise the limit slowly.
+        let earned = self.empty_pages.max(self.small_pages / 4);
+        let prefetch = earned.clamp(PREFETCH, PREFETCH_WHILE_SMALL).min(self.final_pages + 1);
         if partition >= self.cursor.end || partition - self.cursor.partition >= prefetch {
             return None;
         }
@@ -189,6 +194,7 @@ impl<E> Pager<E> {
         let result = self.results.remove(&Partition(self.cursor.partition))?;
         self.needs_request = true;
         if let Ok(page) = &result {
+            self.empty_pages = if page.keys.is_empty() { self.empty_pages.saturating_add(1) } else { 0 };
             let is_small = page.keys.len() <= SMALL_PAGE_KEYS && page.reads.is_empty();
             self.small_pages = if is_small { self.small_pages.saturating_add(1) } else { 0 };
             self.final_pages = if page.next.is_none() { self.final_pages + 1 } else { 0 };
@@ -253,7 +259,7 @@ mod tests {
     #[test]
     fn only_small_partitions_are_prefetched() {
         let requests_after = |pages: usize, keys: usize, next: Option<Key>| {
-            let mut pager = Pager::<()>::new(Cursor::start(Ring::new(64), b""));
+            let mut pager = Pager::<()>::new(Cursor::start(Ring::new(256), b""));
             let mut in_flight = 0;
             for _ in 0..pages {
                 in_flight += std::iter::from_fn(|| pager.next_request()).count();
@@ -264,7 +270,8 @@ mod tests {
             in_flight + std::iter::from_fn(|| pager.next_request()).count() - pages
         };
         assert_eq!([0, 1, 20].map(|pages| requests_after(pages, 100, None)), [1, 2, 8]);
-        assert_eq!([0, 1, 32, 33].map(|keys| requests_after(32, keys, None)), [32, 32, 32, 8]);
+        assert_eq!([0, 1, 32, 33].map(|keys| requests_after(40, keys, None)), [32, 10, 10, 8]);
+        assert_eq!(requests_after(200, 1, None), 32);
         assert_eq!(requests_after(20, 1, Some(key("a"))), 1);
     }
 
@@ -287,7 +294,7 @@ mod tests {
         let mut errors = 0;
         while pager.cursor().partition().is_some() {
             let requested: Vec<_> = std::iter::from_fn(|| pager.next_request()).collect();
-            assert!(requested.len() <= usize::from(PREFETCH_WHILE_SMALL));
+            assert!(requested.len() <= usize::from(PREFETCH));
             for (partition, page) in requested.into_iter().rev().map(page) {
                 requests += 1;
                 pager.on_result(partition, if requests % 3 == 0 { Err(()) } else { Ok(page) });

@@ -1,6 +1,5 @@
 //! The earlier backups that an incremental one extends.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 
 use sloop_client::Key;
@@ -64,29 +63,44 @@ impl Base {
 ///
 /// An incremental backup leaves out the deletes of keys that its chain has never had. With n keys in the chain, the
 /// filter takes n / 2^28 of such keys for known, so their lines outnumber the chain's only after 2^28 deletes.
-pub(super) struct KeyFilter(Vec<u8>);
+///
+/// Setting a bit costs a cache miss and often a page fault, so that waits until a delete needs the filter.
+pub(super) struct KeyFilter {
+    bits: Vec<u8>,
+    /// The low halves of the hashes whose bits have not been set yet.
+    pending: Vec<u32>,
+}
 
 impl KeyFilter {
     const BITS: usize = 1 << 28;
+    const MAX_PENDING: usize = 1 << 21;
 
     fn new() -> KeyFilter {
-        KeyFilter(vec![0; KeyFilter::BITS / 8])
+        KeyFilter { bits: vec![0; KeyFilter::BITS / 8], pending: Vec::new() }
     }
 
     pub(super) fn insert(&mut self, key: &Key) {
-        let (index, mask) = KeyFilter::position(key);
-        self.0[index] |= mask;
+        if self.pending.len() == KeyFilter::MAX_PENDING {
+            self.set_pending();
+        }
+        self.pending.push(key.ring_hash() as u32);
     }
 
-    pub(super) fn may_contain(&self, key: &Key) -> bool {
-        let (index, mask) = KeyFilter::position(key);
-        self.0[index] & mask != 0
+    pub(super) fn may_contain(&mut self, key: &Key) -> bool {
+        self.set_pending();
+        let (index, mask) = KeyFilter::position(key.ring_hash() as u32);
+        self.bits[index] & mask != 0
     }
 
-    fn position(key: &Key) -> (usize, u8) {
-        let mut hasher = DefaultHasher::new();
-        key.as_bytes().hash(&mut hasher);
-        let bit = hasher.finish() as usize % KeyFilter::BITS;
+    fn set_pending(&mut self) {
+        for hash in self.pending.drain(..) {
+            let (index, mask) = KeyFilter::position(hash);
+            self.bits[index] |= mask;
+        }
+    }
+
+    fn position(hash: u32) -> (usize, u8) {
+        let bit = hash as usize % KeyFilter::BITS;
         (bit / 8, 1 << (bit % 8))
     }
 }

@@ -110,7 +110,7 @@ impl InMemoryShard {
                     Effect::ReadChangeLog { id, query } => {
                         inputs.push_back(Input::ChangeLogRead { id, page: Some(Box::new(self.read_changes(&query))) });
                     }
-                    Effect::SaveClock { .. } | Effect::DiscardChangeLog | Effect::Event(_) => {}
+                    Effect::SaveClock { .. } | Effect::DiscardChangeLog { .. } | Effect::Event(_) => {}
                     Effect::Scan { id, scan } => {
                         let page = Scanner::read(Ring::new(self.shard.view().layout.partitions()), &scan, &self.data);
                         inputs.push_back(Input::Scanned { scan: id, page: Ok(page) });

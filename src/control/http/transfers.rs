@@ -46,8 +46,10 @@ fn change_status(
     let mut nodes = Vec::new();
     for (record, completed) in progress {
         let stats = stats.get(&record.node).map(|node| node.stats).unwrap_or_default();
+        // Gathering mostly compares, so what is left of it says nothing about bytes.
+        let copies_left = stats.transfers_left.filter(|left| *left == 0 || change.step != ChangeStep::Gather);
         // Only one old replica sends a partition's data. Transfers from the others merely compare it.
-        let left_bytes = stats.transfers_left.and_then(|left| mean.estimate_bytes(left.div_ceil(sources)));
+        let left_bytes = copies_left.and_then(|left| mean.estimate_bytes(left.div_ceil(sources)));
         let left_ms = match (left_bytes, stats.transfers_rate) {
             (Some(0), _) => Some(0),
             (Some(bytes), Some(rate @ 1..)) => Some(transfer_millis(bytes, rate)),
@@ -58,7 +60,7 @@ fn change_status(
             liveness: view.member(record.node).map_or(Liveness::Down, |member| member.liveness).into(),
             progress: completed.into(),
             is_waited_for: completed < required,
-            lacks_space: stats.transferable_bytes == Some(0) && stats.transfers_left.is_some_and(|left| left > 0),
+            lacks_space: stats.transferable_bytes == Some(0) && copies_left.is_some_and(|left| left > 0),
             transfers: stats.transfers,
             left: stats.transfers_left,
             bytes: stats.transfers_bytes,

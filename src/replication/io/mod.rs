@@ -53,6 +53,8 @@ pub enum Input {
     ChangeLogRead { id: ScanId, page: Option<Box<LogPage>> },
     /// The result of [`Effect::ReadChangeLog`] after an I/O error.
     ChangeLogUnreadable { id: ScanId },
+    /// An [`Effect::DiscardChangeLog`] is durable.
+    ChangeLogDiscarded { layout: LayoutId },
     /// The result of [`Effect::ReadQueue`].
     QueueRead { partition: Partition, page: Result<QueuePage, Unreadable> },
     /// A peer's request. The shard answers with exactly one [`Effect::PeerResponse`], no later than the first tick
@@ -153,8 +155,9 @@ pub enum Effect {
     /// Read the node's change log, which must have the keys of all group commits that any shard has acknowledged.
     /// Completed by [`Input::ChangeLogRead`].
     ReadChangeLog { id: ScanId, query: LogQuery },
-    /// Discard the node's change log, if it keeps one, because it lacks writes that consumers expect in it.
-    DiscardChangeLog,
+    /// Discard the node's change log, if it keeps one, because it lacks writes that consumers expect in it after
+    /// the change to this layout. It is repeated until [`Input::ChangeLogDiscarded`] follows.
+    DiscardChangeLog { layout: LayoutId },
     /// Read a page of durable entries from a garbage collection queue. A partition has at most one such read in flight.
     /// Completed by [`Input::QueueRead`].
     ReadQueue(QueueRange),

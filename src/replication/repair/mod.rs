@@ -38,7 +38,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 pub use status::{OutOfSync, RepairState};
 use streaming::cleanup::Cleanup;
-use streaming::transfer::Transfers;
+use streaming::transfer::{Transfers, gathers_on_full_disk};
 
 use super::io::Effect;
 use super::merkle::MerkleTrees;
@@ -97,13 +97,11 @@ impl Repair {
 
     /// Adds the gauges of anti-entropy, transfers and cleanup to `stats`.
     pub(crate) fn add_stats(&self, stats: Stats) -> Stats {
-        // Gathering moves hardly any data, so it does not count as a transfer.
-        let count = |transfers: u64| if self.transfers.is_gathering() { 0 } else { transfers };
         Stats {
             unowned_partitions: self.cleanup.partitions_with_data() as u64,
             handoff_since: self.cleanup.unowned_since(),
-            transfers: count(self.transfers.total),
-            transfers_left: count(self.transfers.remaining.len() as u64),
+            transfers: self.transfers.total,
+            transfers_left: self.transfers.remaining.len() as u64,
             ..self.anti_entropy.add_stats(stats)
         }
     }
@@ -166,8 +164,18 @@ impl Repair {
         self.anti_entropy.on_tick(state, trees);
         self.cleanup.on_tick(state, trees, self.sessions.values().map(|session| session.partition));
         self.transfers.on_tick(state, trees);
+        self.give_up_if_full(state);
         self.resume_sessions(state);
         self.start_sessions(state, trees);
+    }
+
+    /// Abandons the gather step if a full disk lacks a write, because a change must be able to relieve its node.
+    fn give_up_if_full(&mut self, state: &ShardState) {
+        let is_writing = |session: &Session| session.kind == SessionKind::Transfer && session.is_writing(state);
+        if gathers_on_full_disk(state) && self.sessions.values().any(is_writing) {
+            self.transfers.abandon();
+            self.sessions.retain(|_, session| session.kind != SessionKind::Transfer);
+        }
     }
 
     /// Handles the response to a root comparison for a barrier.
@@ -192,6 +200,7 @@ impl Repair {
             let session = entry.remove();
             self.end_session(state, &session, result);
         }
+        self.give_up_if_full(state);
     }
 
     /// Ends or resumes the sessions that were waiting for the WAL records that are now durable.
@@ -219,7 +228,7 @@ impl Repair {
                 self.transfers.on_failed((partition, peer), &reason, state.now.instant);
             }
             state.effects.push(Effect::Event(Event::SessionFailed { kind: session.kind, partition, reason }));
-        } else if matches!(session.kind, SessionKind::Transfer | SessionKind::Repair) {
+        } else if session.kind != SessionKind::Cleanup {
             state.missing.on_copied(partition, peer);
         }
         match session.kind {
@@ -228,7 +237,11 @@ impl Repair {
             SessionKind::Repair => {
                 self.anti_entropy.on_session_ended(state, (partition, peer), succeeded, session.has_copied)
             }
-            SessionKind::Gather => self.gathering.finish((partition, peer), succeeded.then_some(session.barrier)),
+            SessionKind::Gather => {
+                if let Some(barrier) = session.barrier {
+                    self.gathering.finish((partition, peer), succeeded.then_some(barrier));
+                }
+            }
             SessionKind::Cleanup => {
                 self.cleanup.on_session_ended(partition, succeeded);
                 if succeeded && !session.has_kept_keys {

@@ -1,4 +1,4 @@
-//! Schedules repair sessions: transfers first, then gathering, repairs and cleanup, within the concurrency limits.
+//! Schedules repair sessions: transfers first, then gathering, restores, repairs and cleanup, within the limits.
 //!
 //! Each kind of session has a few slots, and a peer core gets one of those for repairs. A session with a distant node
 //! mostly waits for the network, so all kinds share some [extra](crate::throttle::pipelining) slots, which are limited
@@ -46,6 +46,7 @@ impl Repair {
             let Some(mut session) = self
                 .next_transfer(state, id)
                 .or_else(|| self.next_gathering(state, id))
+                .or_else(|| self.next_restore(state, id))
                 .or_else(|| self.next_repair(state, id))
                 .or_else(|| self.next_cleanup(state, id))
             else {
@@ -76,7 +77,25 @@ impl Repair {
         let source @ (partition, node) = self.gathering.queued().find(|source| is_ready(*source))?;
         let mut session = Session::new(id, kind, partition, vec![node]);
         session.is_extra = !slots.has_regular;
-        session.barrier = self.gathering.on_session_started(source);
+        session.barrier = Some(self.gathering.on_session_started(source));
+        Some(session)
+    }
+
+    /// Picks the next copy of a missing partition that anti-entropy does not pull. A fallback stores what it pulls only
+    /// until the next cleanup, and waits for that if its disk is filling up.
+    fn next_restore(&self, state: &mut ShardState, id: SessionId) -> Option<Session> {
+        let kind = SessionKind::Gather;
+        state.missing.unscheduled().next()?;
+        let slots = self.free_slots(state, kind)?;
+        let (partition, node) = state.missing.unscheduled().find(|&source @ (partition, node)| {
+            state.verdict(partition, node) < Verdict::Silent
+                && self.can_start(state, &slots, source)
+                && (!state.throttle.pauses_transfers || state.view.is_write_replica(state.view.me, partition))
+                && !state.view.must_not_store(partition)
+        })?;
+        state.missing.on_scheduled(partition, node);
+        let mut session = Session::new(id, kind, partition, vec![node]);
+        session.is_extra = !slots.has_regular;
         Some(session)
     }
 

@@ -21,6 +21,7 @@ use sloop_wire::types::{Key, NodeId};
 use super::PeerReplica;
 use super::comparison::{compare_request, differing_leaves, peer_digests};
 use super::streaming::cleanup::may_delete;
+use super::streaming::transfer::gathers_on_full_disk;
 use super::window::{SplitPage, Window};
 use crate::causality::VersionSet;
 use crate::ids::Lsn;
@@ -54,8 +55,8 @@ pub(crate) struct Session {
     pub(super) has_kept_keys: bool,
     /// Whether the session has found versions that either side lacked.
     pub(super) has_copied: bool,
-    /// The number of the last barrier that a gathering serves.
-    pub(super) barrier: u64,
+    /// The number of the last barrier that a gathering serves, or `None` if it restores a missing partition.
+    pub(super) barrier: Option<u64>,
     stage: Stage,
     window: Window,
     exchange: Exchange,
@@ -125,7 +126,7 @@ impl Session {
             leaves: None,
             has_kept_keys: false,
             has_copied: false,
-            barrier: 0,
+            barrier: None,
             stage: Stage::Scan,
             window: Window::default(),
             exchange: Exchange::default(),
@@ -172,6 +173,11 @@ impl Session {
     /// Whether everything has been exchanged and is durable.
     pub(super) fn is_complete(&self, state: &ShardState) -> bool {
         matches!(self.stage, Stage::AwaitDurable) && state.is_durable(self.last_lsn)
+    }
+
+    /// Whether the session has pulled versions that the local replica lacked, and that are not durable yet.
+    pub(super) fn is_writing(&self, state: &ShardState) -> bool {
+        !state.is_durable(self.last_lsn)
     }
 
     pub(super) fn is_paused(&self) -> bool {
@@ -339,10 +345,13 @@ impl Session {
             state.peer_core(self.peer_replica()).is_some_and(|peer| state.pacing.is_paused(peer, work, now));
         let lacks_space =
             state.throttle.pauses_transfers && self.kind == SessionKind::Transfer && self.is_filling(state);
-        self.exchange.is_paused = is_peer_paused
-            || lacks_space
-            || !state.is_durable(self.last_batch)
-            || !state.throttle.allows_more_data(now, work);
+        // Only the pages show whether a full disk lacks anything. It gives up at the first one that it must store.
+        let is_allowed = if self.kind == SessionKind::Transfer && gathers_on_full_disk(state) {
+            state.throttle.allows(now, work)
+        } else {
+            !lacks_space && state.throttle.allows_more_data(now, work)
+        };
+        self.exchange.is_paused = is_peer_paused || !is_allowed || !state.is_durable(self.last_batch);
         if self.exchange.is_paused {
             return;
         }

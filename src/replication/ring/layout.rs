@@ -290,22 +290,10 @@ pub enum ChangeStep {
     Transfer,
     /// Reads use the pending layout. Completes when all reads that started before the step have finished.
     Read,
-    /// The old and new replicas of each partition that has moved pull what they lack from all participants, and log it.
-    /// Transfers are not logged, so they could otherwise make a write readable without a consumer being told. Cluster
-    /// version 4 has no such step.
+    /// The old and new replicas of every partition pull what they lack from all participants, and log it. Transfers are
+    /// not logged, so they could otherwise make a write readable without a consumer being told. This also makes up for
+    /// the copies on a fallback that was removed or replaced. Cluster version 4 has no such step.
     Gather,
-}
-
-impl LayoutChange {
-    /// Returns whether the change copies a partition to any node.
-    pub fn moves(&self, partition: Partition) -> bool {
-        let directory = |layout: &Layout, node| layout.node(node).map(|entry| entry.data_dir_id);
-        let is_new = |node| {
-            !self.current.is_replica(node, partition)
-                || directory(&self.current, node) != directory(&self.pending, node)
-        };
-        self.pending.replicas(partition).any(is_new) || self.pending.needs_full_transfer(&self.current, partition)
-    }
 }
 
 fn hash(number: u64, replication: ReplicationConfig, nodes: &[LayoutNode], replicas: &[u16]) -> u64 {

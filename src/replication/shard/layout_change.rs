@@ -20,6 +20,7 @@ struct CurrentStep {
     /// The last WAL record before the step started.
     last_lsn_before: Lsn,
     next_report_at: Instant,
+    is_log_discarded: bool,
 }
 
 impl LayoutChangeProgress {
@@ -33,13 +34,22 @@ impl LayoutChangeProgress {
                 step,
                 last_lsn_before,
                 next_report_at: Instant::default(),
+                is_log_discarded: false,
             });
+        }
+    }
+
+    /// Records that the change log is durably gone, as requested in the change to this layout.
+    pub(crate) fn on_log_discarded(&mut self, layout: LayoutId) {
+        if let Some(current) = self.0.as_mut().filter(|current| current.layout == layout) {
+            current.is_log_discarded = true;
+            current.next_report_at = Instant::default();
         }
     }
 
     /// Reports the step once it is complete: all earlier writes are durable or, for the steps that copy, all
     /// sources have been copied. The report is repeated, since it may get lost.
-    pub(crate) fn report(&mut self, state: &mut ShardState, has_transferred_all: bool) {
+    pub(crate) fn report(&mut self, state: &mut ShardState, has_transferred_all: bool, is_abandoned: bool) {
         let Some(current) = &mut self.0 else { return };
         if state.now.instant < current.next_report_at {
             return;
@@ -47,12 +57,13 @@ impl LayoutChangeProgress {
         let is_complete = match current.step {
             // After a WAL failure, no write is in flight.
             ChangeStep::Write | ChangeStep::Read => state.wal_failed || state.is_durable(current.last_lsn_before),
-            // A change must be able to relieve a node whose disk is full. Consumers then cannot rely on its log.
-            ChangeStep::Gather if !has_transferred_all && (state.wal_failed || state.throttle.is_disk_full) => {
-                if current.next_report_at == Instant::default() {
-                    state.effects.push(Effect::DiscardChangeLog);
+            // Consumers must not rely on the log of a node that cannot store what it lacks, even after a crash.
+            ChangeStep::Gather if is_abandoned || (state.wal_failed && !has_transferred_all) => {
+                if !current.is_log_discarded {
+                    state.effects.push(Effect::DiscardChangeLog { layout: current.layout });
+                    current.next_report_at = state.now.instant + STEP_REPORT_INTERVAL;
                 }
-                true
+                current.is_log_discarded
             }
             ChangeStep::Transfer | ChangeStep::Gather => has_transferred_all,
         };
@@ -75,7 +86,7 @@ mod tests {
     use crate::state::config::ShardConfig;
 
     #[test]
-    fn full_disk_gives_up_its_change_log_instead_of_gathering() {
+    fn abandoned_gathering_is_reported_only_once_the_change_log_is_gone() {
         let [mut view, ..] = View::three_nodes(ReplicationConfig::default());
         let (current, pending) = (Arc::clone(&view.layout), Arc::clone(&view.layout));
         view.change =
@@ -84,11 +95,15 @@ mod tests {
         let mut state = ShardState::new(Now::default(), config);
         let mut progress = LayoutChangeProgress::default();
         progress.enter_step(&state);
-        progress.report(&mut state, false);
+        state.throttle.is_disk_full = true;
+        progress.report(&mut state, false, false);
         assert!(state.effects.is_empty());
 
-        state.throttle.is_disk_full = true;
-        progress.report(&mut state, false);
-        assert!(matches!(state.effects[..], [Effect::DiscardChangeLog, Effect::StepCompleted { .. }]));
+        progress.report(&mut state, true, true);
+        assert!(matches!(state.effects[..], [Effect::DiscardChangeLog { .. }]));
+
+        progress.on_log_discarded(state.view.layout.id());
+        progress.report(&mut state, true, true);
+        assert!(matches!(state.effects[..], [Effect::DiscardChangeLog { .. }, Effect::StepCompleted { .. }]));
     }
 }

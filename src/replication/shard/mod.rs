@@ -147,6 +147,7 @@ impl Shard {
             Input::ChangeLogUnreadable { id } => {
                 self.answer_log_read(id, PeerResponse::Rejected(Rejection::Unreadable))
             }
+            Input::ChangeLogDiscarded { layout } => self.progress.on_log_discarded(layout),
             Input::QueueRead { partition, page } => gc.on_queue_read(state, partition, page),
             Input::Synced { through } => {
                 self.on_synced(through);
@@ -275,7 +276,7 @@ impl Shard {
 
     fn report_progress(&mut self) {
         let has_transferred_all = self.repair.transfers.is_complete(&self.state) && self.recovery.has_transferred_all();
-        self.progress.report(&mut self.state, has_transferred_all);
+        self.progress.report(&mut self.state, has_transferred_all, self.repair.transfers.is_abandoned);
     }
 }
 

@@ -1,5 +1,8 @@
-//! Tracks the partitions that have lost keys to disk corruption, while repair copies them from the other replicas.
+//! Tracks the partitions that have lost keys to disk corruption, while repair copies them from the other holders.
 //! Until then the node accepts writes for them but serves no reads, like a node that has lost its whole disk.
+//!
+//! The other copies of a lost write may be on any holders, so fallbacks are copied too, and are restored like replicas.
+//! A barrier could otherwise take this node's word for a write that it no longer has.
 //!
 //! A partition is *suspended* first, while the store finds out what it has lost. Its restore starts when it resumes.
 
@@ -27,6 +30,14 @@ struct Sources {
     copied_replicas: BTreeSet<NodeId>,
     /// Replicas that have dropped keys too, and are themselves being restored.
     restoring_replicas: BTreeSet<NodeId>,
+    /// The holders that anti-entropy does not compare with this node, and that have had no session since the last tick.
+    unscheduled: Vec<NodeId>,
+}
+
+impl Sources {
+    fn awaits(&self, node: NodeId) -> bool {
+        !self.copied_replicas.contains(&node) && !self.restoring_replicas.contains(&node)
+    }
 }
 
 impl MissingPartitions {
@@ -72,6 +83,21 @@ impl MissingPartitions {
         !self.0.is_empty() && self.0.get(&partition).is_some_and(|sources| !sources.copied_replicas.contains(&node))
     }
 
+    /// Returns the copies that need a session of their own, because they or this node's are on a fallback.
+    pub(crate) fn unscheduled(&self) -> impl Iterator<Item = (Partition, NodeId)> {
+        let resumed = self.0.iter().filter(|(_, sources)| !sources.is_suspended);
+        resumed.flat_map(|(&partition, sources)| {
+            sources.unscheduled.iter().filter(|node| sources.awaits(**node)).map(move |node| (partition, *node))
+        })
+    }
+
+    /// Records that a session has started. If it fails, the next one waits for a tick.
+    pub(crate) fn on_scheduled(&mut self, partition: Partition, node: NodeId) {
+        if let Some(sources) = self.0.get_mut(&partition) {
+            sources.unscheduled.retain(|other| *other != node);
+        }
+    }
+
     /// Records that all data of the replica on `node` has been copied and is durable locally.
     pub(crate) fn on_copied(&mut self, partition: Partition, node: NodeId) {
         if let Some(sources) = self.0.get_mut(&partition) {
@@ -104,14 +130,17 @@ impl MissingPartitions {
             if sources.is_suspended {
                 return false;
             }
-            let has_copied_all = view.layout.replicas(partition).all(|node| {
-                node == view.me
-                    || view.member(node).is_none_or(|member| member.is_removed)
-                    || sources.copied_replicas.contains(&node)
-                    || sources.restoring_replicas.contains(&node)
-            });
+            let mut awaited = BTreeSet::from_iter(view.write_layouts().flat_map(|layout| layout.holders(partition)));
+            if !awaited.remove(&view.me) {
+                return true;
+            }
+            awaited.retain(|&node| sources.awaits(node) && view.member(node).is_some_and(|member| !member.is_removed));
+            let has_copied_all = awaited.is_empty();
+            let is_replica = view.is_write_replica(view.me, partition);
+            awaited.retain(|&node| !(is_replica && view.layout.is_replica(node, partition)));
+            sources.unscheduled = Vec::from_iter(awaited);
             sources.is_readable |= has_copied_all && sources.awaits_operator;
-            !view.is_write_replica(view.me, partition) || (has_copied_all && !lacks_votes(partition))
+            has_copied_all && !(is_replica && lacks_votes(partition))
         });
         for (partition, sources) in restored {
             let is_copied = |node| sources.copied_replicas.contains(&node) && view.has_data(&view.layout, node);

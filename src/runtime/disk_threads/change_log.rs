@@ -121,6 +121,13 @@ impl SegmentFiles for ChangeDir {
             result => result,
         })
     }
+
+    fn sync_removals(&mut self) -> Result<(), String> {
+        match File::open(&self.path).and_then(|dir| dir.sync_all()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result.map_err(|error| format!("cannot sync {}: {error}", self.path.display())),
+        }
+    }
 }
 
 fn parse_name(name: &str) -> Option<SegmentName> {
@@ -141,7 +148,7 @@ pub struct ChangeLogStats {
 
 enum Job {
     Read(LogQuery, Box<dyn FnOnce(Option<LogPage>) + Send>),
-    Discard,
+    Discard(Box<dyn FnOnce() + Send>),
     /// A sync has been queued.
     Wake,
     Stop,
@@ -204,9 +211,10 @@ impl ChangeLogHandle {
         let _ = self.jobs.send(Job::Read(query, Box::new(on_page)));
     }
 
-    /// Discards the log, because the node cannot store the writes that a layout change needs in it.
-    pub fn discard(&self) {
-        let _ = self.jobs.send(Job::Discard);
+    /// Discards the log, because the node cannot store the writes that a layout change needs in it. Calls
+    /// `on_durable` on the log's thread, unless that has failed.
+    pub fn discard(&self, on_durable: impl FnOnce() + Send + 'static) {
+        let _ = self.jobs.send(Job::Discard(Box::new(on_durable)));
     }
 
     /// Waits until the queued commits are durable, unless the log hangs. A crash may then cost the log, but no write
@@ -268,7 +276,11 @@ impl Writer {
                     }
                     on_page(page.ok());
                 }
-                Ok(Job::Discard) => self.log.discard("the node cannot store the writes that it has missed".to_owned()),
+                Ok(Job::Discard(on_durable)) => {
+                    if self.log.discard_durably("the node cannot store the writes that it has missed".to_owned()) {
+                        on_durable();
+                    }
+                }
                 Ok(Job::Stop) | Err(flume::RecvTimeoutError::Disconnected) => return self.log.sync(),
                 Ok(Job::Wake) | Err(flume::RecvTimeoutError::Timeout) => {}
             }

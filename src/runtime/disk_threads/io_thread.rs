@@ -17,7 +17,7 @@ use sloop_replication::ids::ScanId;
 use sloop_replication::io::{LoadMode, Scan, ScanPage, Unreadable};
 use sloop_store::scan::Readahead;
 use sloop_store::{DiskError, Fetch, Flush, PartitionKey, QueueRead, UnflushedKey};
-use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{CoreId, Key};
 
 use super::change_log::ChangeLogHandle;
@@ -76,6 +76,8 @@ pub enum IoCompletion {
     Scanned(Vec<Scanned>),
     /// A page of the change log, or `None` after an I/O error.
     ChangeLogRead { id: ScanId, page: Option<Box<LogPage>> },
+    /// The change log is durably gone, as the change to this layout has required.
+    ChangeLogDiscarded { layout: LayoutId },
     /// A page of a garbage collection queue.
     QueueRead { partition: Partition, page: Result<QueuePage, Unreadable> },
     /// A flush has completed.

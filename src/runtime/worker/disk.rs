@@ -8,7 +8,7 @@ use sloop_replication::io::Input;
 use sloop_store::DiskError;
 use sloop_store::wal::{SpareSegment, WalWrite};
 use sloop_wire::message::ServerError;
-use sloop_wire::ring::Partition;
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::ActorId;
 
 use super::mailbox::WorkerMessage;
@@ -108,6 +108,7 @@ impl Worker {
             }
             IoCompletion::ChangeLogRead { id, page: None } => self.feed_shard(Input::ChangeLogUnreadable { id }),
             IoCompletion::ChangeLogRead { id, page } => self.feed_shard(Input::ChangeLogRead { id, page }),
+            IoCompletion::ChangeLogDiscarded { layout } => self.feed_shard(Input::ChangeLogDiscarded { layout }),
             IoCompletion::QueueRead { partition, page } => self.feed_shard(Input::QueueRead { partition, page }),
             IoCompletion::Flushed { outcome, elapsed } => self.on_flushed(outcome, elapsed),
         }
@@ -185,6 +186,17 @@ impl Worker {
             // If the worker has exited, nobody needs the result.
             let _ =
                 inbox.send(WorkerMessage::IoCompleted(IoCompletion::ChangeLogRead { id, page: page.map(Box::new) }));
+        });
+    }
+
+    pub(super) fn discard_change_log(&mut self, layout: LayoutId) {
+        let Some(log) = &self.parts.change_log else {
+            return self.parts.driver.queue(Input::ChangeLogDiscarded { layout });
+        };
+        let inbox = self.parts.inboxes[self.parts.id.index()].clone();
+        log.discard(move || {
+            // If the worker has exited, nobody needs the result.
+            let _ = inbox.send(WorkerMessage::IoCompleted(IoCompletion::ChangeLogDiscarded { layout }));
         });
     }
 

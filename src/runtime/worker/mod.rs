@@ -423,7 +423,7 @@ impl Worker {
             }
             Effect::ReadQueue(range) => self.submit_io(IoJob::ReadQueue(self.parts.driver.engine.read_queue(range))),
             Effect::ReadChangeLog { id, query } => self.read_change_log(id, query),
-            Effect::DiscardChangeLog => self.parts.change_log.iter().for_each(|log| log.discard()),
+            Effect::DiscardChangeLog { layout } => self.discard_change_log(layout),
             Effect::SaveClock { time, flush } => self.parts.driver.engine.save_clock(time, flush),
             Effect::StepCompleted { layout: layout_id, step } => {
                 // If the channel is full, the shard repeats this later.

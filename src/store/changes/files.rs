@@ -24,6 +24,9 @@ pub trait SegmentFiles {
 
     /// Deletes a file.
     fn remove(&mut self, name: SegmentName) -> Result<(), String>;
+
+    /// Makes the deletions durable.
+    fn sync_removals(&mut self) -> Result<(), String>;
 }
 
 /// Files in memory, for tests and the simulator.
@@ -91,5 +94,9 @@ impl SegmentFiles for SimFiles {
         self.check_writable()?;
         self.files.remove(&name);
         Ok(())
+    }
+
+    fn sync_removals(&mut self) -> Result<(), String> {
+        self.check_writable()
     }
 }

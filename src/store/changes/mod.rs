@@ -250,6 +250,12 @@ impl<F: SegmentFiles> ChangeLog<F> {
         }
     }
 
+    /// Like [`ChangeLog::discard`], and returns whether the log is certain to stay away after a crash.
+    pub fn discard_durably(&mut self, reason: String) -> bool {
+        self.discard(reason);
+        self.files.list().is_ok_and(|names| names.is_empty()) && self.files.sync_removals().is_ok()
+    }
+
     /// Returns why the log was discarded, if that has happened since the last call.
     pub fn take_failure(&mut self) -> Option<String> {
         self.failure.take()

@@ -88,7 +88,7 @@ pub(super) enum CoreEvent {
     QueuePage(Partition, Box<QueuePage>),
     /// A read of the change log runs.
     ChangeLogRead(ScanId, Box<LogQuery>),
-    DiscardChangeLog,
+    DiscardChangeLog(LayoutId),
     View(Arc<View>),
     /// A connection to a peer is ready.
     PeerConnected(NodeId),

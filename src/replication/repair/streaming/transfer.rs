@@ -5,7 +5,7 @@
 //! layouts. The nearest source sends the data, which is [ingested in bulk](crate::io::ingest), and the others send what
 //! it lacked. Progress is not persisted: after a restart, the Merkle trees show what has already arrived.
 //!
-//! The [last step](ChangeStep::Gather) of a change copies in the same way, from more sources.
+//! The [last step](ChangeStep::Gather) of a change copies in the same way, but all partitions and from all participants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -36,6 +36,8 @@ pub(crate) struct Transfers {
     pub(crate) total: u64,
     /// The sources that have not been copied yet, and the earliest time of the next attempt.
     pub(crate) remaining: BTreeMap<PeerReplica, Instant>,
+    /// Whether the gather step has been given up, because the disk is full.
+    pub(crate) is_abandoned: bool,
     /// For each peer core, the partitions to copy whose Merkle roots have not been compared yet.
     awaiting_root_check: BTreeMap<PeerCore, Vec<Partition>>,
     /// The roots that the sources had during this step. A source is complete once the local root equals its root.
@@ -149,7 +151,13 @@ impl Transfers {
         self.retry_at(source, now + SESSION_BACKOFF.min);
     }
 
-    pub(crate) fn is_gathering(&self) -> bool {
+    /// Gives up the remaining sources of the gather step.
+    pub(crate) fn abandon(&mut self) {
+        self.is_abandoned = true;
+        self.remaining.clear();
+    }
+
+    fn is_gathering(&self) -> bool {
         matches!(self.step, Some((_, ChangeStep::Gather)))
     }
 
@@ -167,6 +175,11 @@ impl Transfers {
         }
         self.remaining.is_empty()
     }
+}
+
+/// Returns whether a layout change is in its gather step, and the disk is full.
+pub(crate) fn gathers_on_full_disk(state: &ShardState) -> bool {
+    state.throttle.is_disk_full && state.view.change.as_ref().is_some_and(|change| change.step == ChangeStep::Gather)
 }
 
 fn copies(step: ChangeStep) -> bool {
@@ -187,7 +200,7 @@ fn sources(state: &ShardState, change: &LayoutChange, partition: Partition) -> V
     let others = others.map(|member| (partition, member.node));
     if state.must_transfer(partition) {
         others.filter(|(_, node)| change.current.is_replica(*node, partition)).collect()
-    } else if change.step == ChangeStep::Gather && view.serves_reads(partition) && change.moves(partition) {
+    } else if change.step == ChangeStep::Gather && view.serves_reads(partition) {
         // Barriers will assume the new W, which a write on a node that is still leaving may not have had.
         let changes_quorums = change.current.replica_count() != change.pending.replica_count()
             || change.current.replication() != change.pending.replication();

@@ -138,7 +138,7 @@ impl Harness {
                 | Effect::StepCompleted { .. } => {
                     unreachable!("a single node has no peers")
                 }
-                Effect::ReadChangeLog { .. } | Effect::DiscardChangeLog => {
+                Effect::ReadChangeLog { .. } | Effect::DiscardChangeLog { .. } => {
                     unreachable!("the simulator tests the change feed")
                 }
                 Effect::Load { load, key, .. } => match &mut self.stalled_loads {

@@ -1,7 +1,8 @@
 //! Catching up. A consumer that has been told that it has caught up, and a dump that has passed a barrier, reflect
 //! every write that was acknowledged with the default W or more before they asked. That includes sloppy writes.
 //!
-//! The guarantees have one exception: a sloppy write of which a copy is destroyed.
+//! The fault injector destroys one copy at a time, which only matters if the quorum was 1. The guarantees have one
+//! exception: a copy that counted towards the quorum although corruption had already destroyed it.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,6 +81,7 @@ impl CatchUp {
     fn on_received(&mut self, model: &Model, now: Instant, call: &Call, outcome: &Outcome) {
         if let Ok(Reply::Write(written)) = outcome
             && !call.is_linearizable()
+            && model.copies_lost_in_flight(call, written.dot) == 0
         {
             let (required, is_full) = (written.quorum.required, model.is_replica_acknowledged(call, written));
             let quorums = model.nodes[call.node].view.as_ref().map(|view| Quorums::of(&view.layout));
@@ -174,8 +176,7 @@ impl CatchUp {
             let has_lost_copy = |node: &NodeModel| {
                 (node.is_removed || node.lost_data_at >= write.started_at) && node.has_seen(key, dot)
             };
-            let lost_copies = model.nodes.iter().filter(|node| has_lost_copy(node)).count();
-            let is_durable = lost_copies == 0 || (write.is_full && lost_copies < write.required.into());
+            let is_durable = write.required > 1 || !model.nodes.iter().any(has_lost_copy);
             let has_same_layout = model.changed_at < write.started_at && !model.is_changing();
             if write.acked_at < asked_at
                 && (Some(write.required) >= default_w || (write.meets_default && has_same_layout))

@@ -115,7 +115,9 @@ impl Changes {
             stored.has_expiring_fields() || stored.as_slice().iter().any(|version| version.expires_at().is_some())
         });
         let stored = &model.nodes[node];
-        let is_restored = stored.lost_data_at > Instant(0) && !stored.data.contains_key(&append.key);
+        let is_restored = !stored.data.contains_key(&append.key)
+            && (stored.missing.contains(&model.ring.partition(&append.key))
+                || (stored.lost_data_at > Instant(0) && stored.dropped.contains_key(&append.key)));
         if is_new || may_expire || is_restored {
             self.unsynced.insert((node, append.key.clone()), append.lsn);
             if let Some(changed) = &mut self.changed {

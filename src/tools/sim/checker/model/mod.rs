@@ -236,16 +236,21 @@ impl Model {
         call
     }
 
-    /// Whether W replicas have acknowledged a write, not counting those that lost it to corruption while it was in
-    /// flight. Such a replica may have been restored from others that had not stored the write yet. The same cannot
-    /// happen after the loss of a disk, because the layout change waits for the writes in flight.
+    /// Whether W replicas have acknowledged a write, not counting the [copies lost](Model::copies_lost_in_flight).
     pub(crate) fn is_replica_acknowledged(&self, call: &Call, WriteResult { dot, quorum, .. }: &WriteResult) -> bool {
+        usize::from(quorum.replicas) >= usize::from(quorum.required) + self.copies_lost_in_flight(call, *dot)
+    }
+
+    /// Counts the nodes that have lost a write to corruption while it was in flight, and lack it as it is acknowledged.
+    /// Such a node may have been restored from others that had not stored the write yet. The same cannot happen after
+    /// the loss of a disk, because the layout change waits for the writes in flight.
+    pub(crate) fn copies_lost_in_flight(&self, call: &Call, dot: Dot) -> usize {
         let has_lost_write = |node: &&NodeModel| {
             node.rebuilt_at > call.started_at
-                && node.dropped.get(call.key()).is_some_and(|history| history.covers(*dot))
-                && node.data.get(call.key()).is_none_or(|versions| !versions.history().covers(*dot))
+                && node.dropped.get(call.key()).is_some_and(|history| history.covers(dot))
+                && node.data.get(call.key()).is_none_or(|versions| !versions.history().covers(dot))
         };
-        usize::from(quorum.replicas) >= usize::from(quorum.required) + self.nodes.iter().filter(has_lost_write).count()
+        self.nodes.iter().filter(has_lost_write).count()
     }
 
     /// Records that a client has received a reply, or has given up on it.

@@ -161,9 +161,14 @@ impl SimWorker {
             CoreEvent::Scanned(id, scan, unflushed) => self.on_scanned(id, *scan, unflushed, store, env),
             CoreEvent::QueueRead(read) => self.on_queue_read(*read, store, env),
             CoreEvent::ChangeLogRead(id, query) => self.on_change_log_read(id, *query, store, env),
-            CoreEvent::DiscardChangeLog => {
+            CoreEvent::DiscardChangeLog(layout) => {
                 store.has_change_log_fault = true;
-                store.change_log().discard("the disk is full".to_owned());
+                let log = store.change_log();
+                // A full disk can still delete files.
+                log.files.is_failing = false;
+                if log.discard_durably("the disk is full".to_owned()) {
+                    self.feed(Input::ChangeLogDiscarded { layout }, env);
+                }
             }
             CoreEvent::QueuePage(partition, page) => self.feed(Input::QueueRead { partition, page: Ok(*page) }, env),
             CoreEvent::View(view) => {
@@ -481,8 +486,9 @@ impl SimWorker {
                 let latency = env.config.read_time(&mut env.rng);
                 env.schedule(latency, Event::Core(self.addr, CoreEvent::ChangeLogRead(id, Box::new(query))));
             }
-            Effect::DiscardChangeLog => {
-                env.schedule(Duration::ZERO, Event::Core(self.addr, CoreEvent::DiscardChangeLog))
+            Effect::DiscardChangeLog { layout } => {
+                let latency = env.config.read_time(&mut env.rng);
+                env.schedule(latency, Event::Core(self.addr, CoreEvent::DiscardChangeLog(layout)));
             }
             Effect::SaveClock { time, flush } => self.driver.engine.save_clock(time, flush),
             Effect::StepCompleted { layout: layout_id, step } => {

@@ -110,6 +110,28 @@ fn change_ends_only_once_the_old_replicas_have_a_sloppy_write() {
     );
 }
 
+/// The key's partition does not move, but a barrier would no longer wait for the node that had the second copy.
+#[test]
+fn removal_of_a_fallback_ends_only_once_the_replicas_have_its_writes() {
+    check(
+        "cluster nodes=4 hints=off anti-entropy=60s
+         > clog replica1 to replica2 replica3
+         > clog spare1 to replica2 replica3
+         > put k 1 at replica1 -> written
+         > kill spare1
+         > wait 15s
+         > admin remove spare1 at replica1
+         > stored k at replica2 -> nothing
+         > heal
+         > admin commit at replica1 at once
+         > wait until replica1 is at write
+         > wait 1s
+         > step at replica2 -> no change
+         > stored k at replica2 -> 1
+         > stored k at replica3 -> 1",
+    );
+}
+
 /// Starts a transfer of `k` to new1, and stops while new1 is still writing the ingested page to its WAL.
 const UNSYNCED_TRANSFER: &str = "cluster nodes=3
      > put k 1 at replica1

@@ -438,3 +438,24 @@ fn unreadable_key_that_no_other_replica_has_is_kept() {
          > stored k at replica2 -> 1",
     );
 }
+
+/// The write is on replica1 and spare1. Whichever loses it must get it back, as the other cannot hand it over.
+#[test]
+fn corrupt_copy_of_a_sloppy_write_is_restored_from_the_other() {
+    for (corrupt, other) in [("replica1", "spare1"), ("spare1", "replica1")] {
+        check(&format!(
+            "cluster nodes=4 hints=off
+             > kill replica2 replica3
+             > wait 5s
+             > put k 1 at replica1 -> written
+             > wait 3s
+             > corrupt k at {corrupt}
+             > cut {other} from replica2 replica3
+             > start replica2 replica3
+             > wait 10s
+             > accept the loss at {corrupt}
+             > wait 30s
+             > stored k at replica2 -> 1"
+        ));
+    }
+}

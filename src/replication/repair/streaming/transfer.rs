@@ -5,7 +5,7 @@
 //! layouts. The nearest source sends the data, which is [ingested in bulk](crate::io::ingest), and the others send what
 //! it lacked. Progress is not persisted: after a restart, the Merkle trees show what has already arrived.
 //!
-//! The [last step](ChangeStep::Gather) of a change copies in the same way, but all partitions and from all participants.
+//! The [last step](ChangeStep::Gather) of a change copies in the same way, but every partition and from all members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

@@ -43,6 +43,7 @@ fn found(bytes: usize) -> ClientResponse {
         siblings: vec![sibling],
         context: CONTEXT,
         quorum: QUORUM,
+        count_steps: Vec::new(),
         fields_expire_at: None,
         replica_names: vec![],
     };

@@ -423,6 +423,7 @@ mod tests {
                 siblings: vec![],
                 context,
                 quorum,
+                count_steps: Vec::new(),
                 fields_expire_at: None,
                 replica_names: vec![],
             }),

@@ -43,6 +43,7 @@ fn eval(runner: &mut ProgramRunner, client: &mut Client, name: &str, source: &st
             siblings: stored.iter().cloned().collect(),
             context: Bytes::new(),
             quorum: QuorumReport::default(),
+            count_steps: Vec::new(),
             fields_expire_at: None,
             replica_names: Vec::new(),
         }))

@@ -62,6 +62,7 @@ fn found(value: Option<Bytes>) -> Outcome {
         siblings: siblings.into_iter().collect(),
         context: Bytes::new(),
         quorum: QuorumReport::default(),
+        count_steps: Vec::new(),
         fields_expire_at: None,
         replica_names: Vec::new(),
     }))

@@ -308,6 +308,7 @@ pub(super) fn found(bytes: usize) -> Outcome {
         siblings,
         context: Bytes::new(),
         quorum,
+        count_steps: Vec::new(),
         fields_expire_at: None,
         replica_names: vec![],
     }))

@@ -102,7 +102,7 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, backend: S
                     Action::Close => return Ok(()),
                 },
             };
-            responses.push((id, welcome.features.refuse_unreadable(&response).unwrap_or(response)));
+            responses.push((id, welcome.features.replace_unreadable(&response).unwrap_or(response)));
         }
         for (id, response) in responses.iter().rev() {
             encode_response(&mut out, *id, response);

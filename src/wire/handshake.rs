@@ -18,7 +18,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::codec::{DecodeError, Reader, Result, put_bytes16, put_text, put_variant, unknown_tag};
 use super::error::{get_error, put_error};
 use crate::limits::MAX_NODE_NAME_BYTES;
-use crate::message::{ClientResponse, Outcome, Reply, ServerError};
+use crate::message::{ClientResponse, Outcome, ReadResult, Reply, ServerError};
 use crate::types::{ClusterId, CoreId, LengthError};
 
 const MAGIC: [u8; 4] = *b"SLOP";
@@ -83,7 +83,8 @@ impl Features {
     pub const LOOKUP: Features = Features(32);
     /// Values in the pages of a listing, including fields and their expiry.
     pub const LISTED_VALUES: Features = Features(64);
-    /// Patches that restore the copy of a key. An administrator may then send frames as large as responses.
+    /// Patches that restore the copy of a key, and the steps of counts in the replies to reads. An administrator may
+    /// then send frames as large as responses.
     pub const COPIES: Features = Features(128);
     /// Patches of linearizable keys, and writes on condition that a key has a value.
     pub const HASHES: Features = Features(256);
@@ -110,25 +111,37 @@ impl Features {
         self.intersection(required) == required
     }
 
-    /// Replaces each reply that a client with these features cannot decode by an error. Returns `None` if it can decode
-    /// them all.
+    /// Replaces each reply that a client with these features cannot decode: by an error, unless it only has to lose
+    /// what a copy needs. Returns `None` if the client can decode them all.
     #[inline]
-    pub fn refuse_unreadable(self, response: &ClientResponse) -> Option<ClientResponse> {
+    pub fn replace_unreadable(self, response: &ClientResponse) -> Option<ClientResponse> {
         match response {
-            ClientResponse::Single(outcome) => self.refusal(outcome).map(ClientResponse::Single),
-            ClientResponse::Batch(outcomes) if outcomes.iter().any(|outcome| self.refusal(outcome).is_some()) => {
-                let checked = outcomes.iter().map(|outcome| self.refusal(outcome).unwrap_or_else(|| outcome.clone()));
+            ClientResponse::Single(outcome) => self.substitute(outcome).map(ClientResponse::Single),
+            ClientResponse::Batch(outcomes) if outcomes.iter().any(|outcome| self.substitute(outcome).is_some()) => {
+                let checked =
+                    outcomes.iter().map(|outcome| self.substitute(outcome).unwrap_or_else(|| outcome.clone()));
                 Some(ClientResponse::Batch(checked.collect()))
             }
             _ => None,
         }
     }
 
-    fn refusal(self, outcome: &Outcome) -> Option<Outcome> {
+    fn substitute(self, outcome: &Outcome) -> Option<Outcome> {
         let (what, feature) = match outcome.as_ref().ok()? {
             reply if !self.contains(Features::FIELDS) && reply.has_fields() => ("fields", Features::FIELDS),
             Reply::Read(found) if !self.contains(Features::KEY_TTL) && found.fields_expire_at.is_some() => {
                 ("a TTL for its fields", Features::KEY_TTL)
+            }
+            _ if self.contains(Features::COPIES) => return None,
+            Reply::Read(found) if !found.count_steps.is_empty() => {
+                return Some(Ok(Reply::Read(ReadResult { count_steps: Vec::new(), ..found.clone() })));
+            }
+            Reply::Keys(page) if page.reads.iter().any(|(_, found)| !found.count_steps.is_empty()) => {
+                let mut page = page.clone();
+                for (_, found) in &mut page.reads {
+                    found.count_steps.clear();
+                }
+                return Some(Ok(Reply::Keys(page)));
             }
             _ => return None,
         };
@@ -399,8 +412,8 @@ pub fn get_message<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::message::{Field, QuorumReport, ReadResult, Sibling};
-    use crate::types::{ActorId, Dot, Value, WallTime};
+    use crate::message::{Field, Page, QuorumReport, Sibling};
+    use crate::types::{ActorId, Dot, Key, Value, WallTime};
 
     fn read(field: Option<&str>, fields_expire_at: Option<WallTime>) -> Outcome {
         let field = field.map(|name| Field { name: name.into(), is_counter: false });
@@ -410,21 +423,34 @@ mod tests {
             siblings: vec![sibling],
             context: Bytes::new(),
             quorum: QuorumReport::default(),
+            count_steps: Vec::new(),
             fields_expire_at,
             replica_names: vec![],
         }))
     }
 
     #[test]
+    fn steps_of_counts_reach_only_clients_that_make_copies() {
+        let Ok(Reply::Read(plain)) = read(Some("n"), None) else { unreachable!() };
+        let with_steps = ReadResult { count_steps: plain.siblings.clone(), ..plain.clone() };
+        let [plain, with_steps] = [plain, with_steps].map(|found| {
+            let page = Page { reads: vec![(Key::new("k").unwrap(), found.clone())], ..Page::default() };
+            ClientResponse::Batch(vec![Ok(Reply::Read(found)), Ok(Reply::Keys(page))])
+        });
+        assert_eq!(Features::CLIENT.replace_unreadable(&with_steps), None);
+        assert_eq!(Features::FIELDS.replace_unreadable(&with_steps), Some(plain));
+    }
+
+    #[test]
     fn only_replies_that_need_a_missing_feature_are_refused() {
         let replies = [read(None, None), read(Some("a"), None), read(Some("a"), Some(WallTime(2)))];
         let batch = ClientResponse::Batch(replies.to_vec());
-        assert_eq!(Features::CLIENT.refuse_unreadable(&batch), None);
-        assert_eq!(Features::default().refuse_unreadable(&ClientResponse::Single(read(None, None))), None);
+        assert_eq!(Features::CLIENT.replace_unreadable(&batch), None);
+        assert_eq!(Features::default().replace_unreadable(&ClientResponse::Single(read(None, None))), None);
 
         for (features, readable, missing) in [(Features::default(), 1, "feature 4"), (Features::FIELDS, 2, "feature 8")]
         {
-            let Some(ClientResponse::Batch(outcomes)) = features.refuse_unreadable(&batch) else {
+            let Some(ClientResponse::Batch(outcomes)) = features.replace_unreadable(&batch) else {
                 panic!("{features:?} lacks {missing}");
             };
             assert_eq!((&outcomes[..readable], outcomes.len()), (&replies[..readable], replies.len()));

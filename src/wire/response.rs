@@ -4,7 +4,7 @@
 //! kind  body
 //! 0x81  read      quorum, context, count u32, repeated: dot, written_at u64, expires_at u64, if 32: field, value;
 //!                 if 16: count u32, repeated: name length u16, name of a replica that responded;
-//!                 if 64: fields_expire_at u64
+//!                 if 64: fields_expire_at u64; if 128: count u32, steps of counts, like siblings with a field
 //! 0x82  write     quorum, flags u8 (1 deduplicated), dot, written_at u64, expires_at u64, context, count u32,
 //!                 superseded dots
 //! 0x84  versions  context, count u32, repeated: dot, node length u16, node, written_at u64, expires_at u64, operation,
@@ -24,7 +24,7 @@
 //! 0xff  error     see `error`
 //!
 //! quorum  = n u8, required u8, replicas u8, fallbacks u8, flags u8 (1 hedged, 2 degraded, 4 behind context,
-//!           8 saturated, for a read also 16 names, 32 fields and 64 the expiry of the fields,
+//!           8 saturated, for a read also 16 names, 32 fields, 64 the expiry of the fields and 128 steps,
 //!           for a page 16 reads),
 //!           staleness_ms u32 (0xffffffff: no bound is known)
 //!           A write or an edit has the number of its zones in place of staleness_ms (0xffffffff: one zone).
@@ -78,6 +78,7 @@ const NAMES: u8 = 16;
 const HAS_READS: u8 = 16;
 const FIELDS: u8 = 32;
 const KEY_TTL: u8 = 64;
+const COUNT_STEPS: u8 = 128;
 const HAS_MORE_CHANGES: u8 = 1;
 const HAS_CATCH_UP: u8 = 2;
 
@@ -174,14 +175,26 @@ pub fn outcome_bytes(outcome: &Outcome) -> usize {
 #[inline(always)]
 fn read_bytes(read: &ReadResult) -> usize {
     let has_fields = read.has_fields();
-    let siblings = read.siblings.iter().map(|sibling| {
-        let field = if has_fields { field_bytes(sibling.field.as_ref()) } else { 0 };
-        MIN_SIBLING_BYTES + field + sibling.value.len()
-    });
+    let steps_bytes = if read.count_steps.is_empty() { 0 } else { siblings_bytes(&read.count_steps, true) };
     let names: usize = read.replica_names.iter().map(|name| 2 + name.len()).sum();
     let names_bytes = if read.replica_names.is_empty() { 0 } else { 4 + names };
     let expiry_bytes = if read.fields_expire_at.is_some() { 8 } else { 0 };
-    QUORUM_BYTES + 4 + read.context.len() + 4 + siblings.sum::<usize>() + names_bytes + expiry_bytes
+    QUORUM_BYTES
+        + 4
+        + read.context.len()
+        + siblings_bytes(&read.siblings, has_fields)
+        + names_bytes
+        + expiry_bytes
+        + steps_bytes
+}
+
+#[inline(always)]
+fn siblings_bytes(siblings: &[Sibling], has_fields: bool) -> usize {
+    let sizes = siblings.iter().map(|sibling| {
+        let field = if has_fields { field_bytes(sibling.field.as_ref()) } else { 0 };
+        MIN_SIBLING_BYTES + field + sibling.value.len()
+    });
+    4 + sizes.sum::<usize>()
 }
 
 fn version_bytes(version: &VersionInfo) -> usize {
@@ -257,10 +270,25 @@ fn put_read(out: &mut BytesMut, read: &ReadResult) {
     let has_fields = read.has_fields();
     let flags = flag(!read.replica_names.is_empty(), NAMES)
         | flag(has_fields, FIELDS)
-        | flag(read.fields_expire_at.is_some(), KEY_TTL);
+        | flag(read.fields_expire_at.is_some(), KEY_TTL)
+        | flag(!read.count_steps.is_empty(), COUNT_STEPS);
     put_quorum(out, read.quorum, flags);
     put_bytes32(out, &read.context);
-    put_list(out, read.siblings.iter(), |out, sibling| {
+    put_siblings(out, &read.siblings, has_fields);
+    if !read.replica_names.is_empty() {
+        put_list(out, read.replica_names.iter(), |out, name| put_text(out, name, MAX_NODE_NAME_BYTES));
+    }
+    if let Some(time) = read.fields_expire_at {
+        out.put_u64_le(time.0);
+    }
+    if !read.count_steps.is_empty() {
+        put_siblings(out, &read.count_steps, true);
+    }
+}
+
+#[inline(always)]
+fn put_siblings(out: &mut BytesMut, siblings: &[Sibling], has_fields: bool) {
+    put_list(out, siblings.iter(), |out, sibling| {
         put_dot(out, sibling.dot);
         put_times(out, sibling.written_at, sibling.expires_at);
         if has_fields {
@@ -268,25 +296,24 @@ fn put_read(out: &mut BytesMut, read: &ReadResult) {
         }
         put_bytes32(out, sibling.value.as_bytes());
     });
-    if !read.replica_names.is_empty() {
-        put_list(out, read.replica_names.iter(), |out, name| put_text(out, name, MAX_NODE_NAME_BYTES));
-    }
-    if let Some(time) = read.fields_expire_at {
-        out.put_u64_le(time.0);
-    }
+}
+
+#[inline(always)]
+fn get_siblings(from: &mut Reader, has_fields: bool) -> Result<Vec<Sibling>> {
+    from.list("siblings", UNLIMITED, MIN_SIBLING_BYTES, |from| {
+        let dot = get_dot(from)?;
+        let (written_at, expires_at) = get_times(from)?;
+        let field = if has_fields { get_field(from)? } else { None };
+        Ok(Sibling { dot, field, written_at, expires_at, value: from.value()? })
+    })
 }
 
 fn get_read(from: &mut Reader) -> Result<ReadResult> {
-    let (quorum, flags) = get_quorum(from, NAMES | FIELDS | KEY_TTL)?;
+    let (quorum, flags) = get_quorum(from, NAMES | FIELDS | KEY_TTL | COUNT_STEPS)?;
     Ok(ReadResult {
         quorum,
         context: from.context()?,
-        siblings: from.list("siblings", UNLIMITED, MIN_SIBLING_BYTES, |from| {
-            let dot = get_dot(from)?;
-            let (written_at, expires_at) = get_times(from)?;
-            let field = if flags & FIELDS == 0 { None } else { get_field(from)? };
-            Ok(Sibling { dot, field, written_at, expires_at, value: from.value()? })
-        })?,
+        siblings: get_siblings(from, flags & FIELDS != 0)?,
         replica_names: match flags & NAMES {
             0 => vec![],
             _ => {
@@ -294,6 +321,7 @@ fn get_read(from: &mut Reader) -> Result<ReadResult> {
             }
         },
         fields_expire_at: if flags & KEY_TTL == 0 { None } else { Some(WallTime(from.u64("fields expire at")?)) },
+        count_steps: if flags & COUNT_STEPS == 0 { vec![] } else { get_siblings(from, true)? },
     })
 }
 

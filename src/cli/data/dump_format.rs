@@ -9,11 +9,13 @@
 //! {"keys":4}                                                             trailer, which detects truncation
 //! ```
 //! Siblings are in the order of their writes, and have no dots or timestamps, so that a copy has the same lines as its
-//! source. The header and the trailer may have a [`Manifest`].
+//! source. A counter whose adds expire at different times has a sibling for each count that it will have, of which the
+//! last that has not expired holds. The header and the trailer may have a [`Manifest`].
 //!
 //! Format 2 holds changes, so a key may occur again, and has no siblings if it was deleted. A line such as
 //! `{"cursor":".."}` gives the position in the change feed after the keys before it.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use base64::Engine as _;
@@ -147,9 +149,16 @@ pub(super) fn values(entry: &Entry) -> Vec<SavedValue> {
             _ => sibling.expires_at,
         },
     };
-    let mut siblings = Vec::from_iter(&entry.reply().siblings);
+    let steps = &entry.reply().count_steps;
+    let in_steps = BTreeSet::from_iter(steps.iter().map(|step| &step.field));
+    let mut siblings = Vec::from_iter(entry.siblings().iter().filter(|sibling| !in_steps.contains(&sibling.field)));
     siblings.sort_by_key(|sibling| (sibling.written_at, sibling.dot));
     let mut values = Vec::from_iter(siblings.into_iter().map(value).chain(key_expiry.map(SavedValue::key_ttl)));
+    for counts in steps.chunk_by(|left, right| left.field == right.field) {
+        // Only the count that lasts longest is renewed with the key.
+        values.push(value(&counts[0]));
+        values.extend(counts[1..].iter().map(|count| SavedValue { expires_at: count.expires_at, ..value(count) }));
+    }
     values.sort_by(|left, right| left.field.cmp(&right.field));
     values
 }

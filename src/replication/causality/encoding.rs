@@ -14,10 +14,11 @@
 //!          | 3 u8 (a removed counter), name length u16, name, length varint, entries
 //!          | 4 u8 (the key's lifetime), since varint, until varint
 //!          | 5 u8 (a sum), name length u16, name, start varint, written_at minus started at varint, total
-//!          | 6 u8, removals; further kinds can extend the format
+//!          | 6 u8, removals
+//!          | 7 u8 (a lifetime with floors), since varint, until varint, floors; further kinds can extend the format
 //! total    = an i128 in 1 to 19 bytes (zigzag, then LEB128)
-//! removals = count varint, actors in order (actor u64, count varint, floors in order);
-//!            count varint, TTLs (before varint, since varint, until varint)
+//! removals = floors; count varint, TTLs (before varint, since varint, until varint)
+//! floors   = count varint, actors in order (actor u64, count varint, each floor in order)
 //! floor    = start minus that of the actor's previous floor varint, through minus start varint, total
 //! versions = varint (twice the number of versions, plus 1 if a history follows), [history], versions in dot order
 //!            An omitted history consists of exactly these versions and all lower dots of their actors.
@@ -66,6 +67,7 @@ const REMOVED_COUNTER: u8 = 3;
 const KEY_TTL: u8 = 4;
 const SUM: u8 = 5;
 const REMOVALS: u8 = 6;
+const KEY_TTL_WITH_FLOORS: u8 = 7;
 
 const VERDICTS: [Verdict; 10] = [
     Verdict::Written,
@@ -262,10 +264,13 @@ fn put_stored_field(out: &mut impl BufMut, field: &Field, marker: Option<&Marker
             put_bytes16(out, field.name.as_bytes());
             put_value(out, entries);
         }
-        Some(Marker::KeyTtl(KeyTtl { since, until })) => {
-            out.put_u8(KEY_TTL);
+        Some(Marker::KeyTtl(KeyTtl { since, until }, floors)) => {
+            out.put_u8(if floors.is_empty() { KEY_TTL } else { KEY_TTL_WITH_FLOORS });
             put_varint(out, since.0);
             put_varint(out, until.0);
+            if !floors.is_empty() {
+                put_floors(out, floors);
+            }
         }
         Some(Marker::Sum(Sum { start, started_at, total })) => {
             out.put_u8(SUM);
@@ -281,8 +286,8 @@ fn put_stored_field(out: &mut impl BufMut, field: &Field, marker: Option<&Marker
     }
 }
 
-pub(super) fn put_removals(out: &mut impl BufMut, removals: &Removals) {
-    let actors = removals.floors().chunk_by(|left, right| left.actor == right.actor);
+fn put_floors(out: &mut impl BufMut, floors: &[CounterFloor]) {
+    let actors = floors.chunk_by(|left, right| left.actor == right.actor);
     put_varint(out, actors.clone().count() as u64);
     for floors in actors {
         out.put_u64_le(floors[0].actor.0);
@@ -295,6 +300,10 @@ pub(super) fn put_removals(out: &mut impl BufMut, removals: &Removals) {
             previous = start;
         }
     }
+}
+
+pub(super) fn put_removals(out: &mut impl BufMut, removals: &Removals) {
+    put_floors(out, removals.floors());
     put_varint(out, removals.ttls().len() as u64);
     for RemovedTtl { before, lifetime } in removals.ttls() {
         for number in [*before, lifetime.since.0, lifetime.until.0] {
@@ -303,7 +312,7 @@ pub(super) fn put_removals(out: &mut impl BufMut, removals: &Removals) {
     }
 }
 
-pub(super) fn get_removals(from: &mut Reader) -> Result<Removals> {
+fn get_floors(from: &mut Reader) -> Result<Vec<CounterFloor>> {
     let mut floors = Vec::new();
     for _ in 0..from.varint_count("actors", UNLIMITED, 8 + 1)? {
         let actor = ActorId(from.u64("actor")?);
@@ -314,6 +323,11 @@ pub(super) fn get_removals(from: &mut Reader) -> Result<Removals> {
             floors.push(CounterFloor { actor, start, through, total: get_total(from)? });
         }
     }
+    Ok(floors)
+}
+
+pub(super) fn get_removals(from: &mut Reader) -> Result<Removals> {
+    let floors = get_floors(from)?;
     let mut ttls = Vec::new();
     for _ in 0..from.varint_count("TTLs", UNLIMITED, 3)? {
         ttls.push(RemovedTtl { before: from.varint("before")?, lifetime: get_lifetime(from)? });
@@ -352,12 +366,16 @@ fn get_stored_field(
     written_at: WallTime,
 ) -> Result<(Option<Field>, Option<Box<Marker>>)> {
     let kind = from.u8("kind of field")?;
-    let name = if matches!(kind, KEY_TTL | REMOVALS) { "" } else { from.str("field name", MAX_FIELD_NAME_BYTES)? };
+    let is_reserved = matches!(kind, KEY_TTL | KEY_TTL_WITH_FLOORS | REMOVALS);
+    let name = if is_reserved { "" } else { from.str("field name", MAX_FIELD_NAME_BYTES)? };
     let field = Field { name: name.into(), is_counter: matches!(kind, COUNTER | REMOVED_COUNTER | SUM | REMOVALS) };
     let marker = match kind {
         VALUE | COUNTER => return Ok((Some(field), None)),
         REMOVED_COUNTER if !has_value => Marker::RemovedCounter(get_value(from)?),
-        KEY_TTL if !has_value => Marker::KeyTtl(get_lifetime(from)?),
+        KEY_TTL if !has_value => Marker::KeyTtl(get_lifetime(from)?, Vec::new()),
+        KEY_TTL_WITH_FLOORS if !has_value => {
+            Marker::KeyTtl(get_lifetime(from)?, Removals::new(get_floors(from)?, Vec::new()).floors)
+        }
         SUM => Marker::Sum(Sum {
             start: from.varint("start")?,
             started_at: WallTime(written_at.0.wrapping_sub(from.varint("age of the sum")?)),

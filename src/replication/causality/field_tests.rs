@@ -253,6 +253,71 @@ fn coordinator_without_the_data_does_not_revive_an_expired_key() {
 }
 
 #[test]
+fn node_that_has_missed_a_ttl_does_not_revive_what_has_expired() {
+    // The TTL is the key's first, or shortens one. The node also adds before its end, or only after it.
+    for first in ["apples=2 n+100", "apples=2 n+100 until:900"] {
+        for (early, expected) in [("plums=1", "n=1 pears=1"), ("plums=1 n+20", "n=21 pears=1")] {
+            let [mut a, mut b] = replicas();
+            b.patch(10, first);
+            sync(&mut a, &mut b);
+            a.patch(20, "n+3000 until:50");
+            b.patch(30, early);
+            assert_eq!(a.get(55), "");
+            b.patch(60, "pears=1 n+1");
+            sync(&mut a, &mut b);
+            assert_eq!(a.get(70), expected);
+            // The next patch stores the floors, so they do not depend on that TTL any longer.
+            b.patch(80, "forever");
+            assert_eq!((b.get(1_000).as_str(), b.floors()), (expected, 2));
+        }
+    }
+}
+
+#[test]
+fn ttl_that_is_renewed_takes_nothing_from_a_count() {
+    let [mut a, mut b, mut c] = replicas();
+    b.patch(10, "n+100");
+    sync(&mut a, &mut b);
+    a.patch(20, "until:50");
+    sync(&mut a, &mut c);
+    c.patch(30, "until:70");
+    a.patch(40, "until:90");
+    b.patch(80, "n+1");
+    sync(&mut a, &mut c);
+    sync(&mut a, &mut b);
+    assert_eq!([a.get(89), a.get(90)], ["n=101", ""]);
+    b.patch(95, "n+20");
+    assert_eq!((b.get(95).as_str(), b.floors()), ("n=20", 0));
+    b.patch(96, "n+1");
+    assert_eq!((b.get(96).as_str(), b.floors()), ("n=21", 0));
+}
+
+#[test]
+fn count_that_expires_in_steps_is_restored_in_steps() {
+    let steps = |replica: &Replica, now| {
+        let mut steps = Vec::new();
+        replica.versions.siblings_and_steps(WallTime(now), &mut steps);
+        Vec::from_iter(steps.iter().map(|step| (step.count().unwrap(), step.expires_at.map(|time| time.0))))
+    };
+    let [mut source, mut a, mut b] = replicas();
+    source.patch(10, "n+100 until:50");
+    let context = source.context();
+    source.patch(11, "n+1");
+    assert_eq!(steps(&source, 11), []);
+    source.write(12, None, context, None);
+    source.patch(13, "n+20");
+    for replica in [&mut a, &mut b] {
+        replica.restore(20, "n#20 n#21@50", replica.context()).unwrap();
+    }
+    sync(&mut a, &mut b);
+    for replica in [&mut source, &mut a] {
+        assert_eq!((steps(replica, 49), steps(replica, 50)), (vec![(20, None), (21, Some(50))], vec![]));
+        replica.patch(30, "n+300");
+        assert_eq!([replica.get(49), replica.get(50)], ["n=321", "n=320"]);
+    }
+}
+
+#[test]
 fn value_of_a_put_keeps_its_own_ttl_and_goes_once_it_has_expired() {
     let [mut a] = replicas();
     a.write(10, Some("v"), Supersedes::All, Some(100));

@@ -118,7 +118,7 @@ impl VersionSet {
         let expired_at = expiries.passed_by(expired_by);
         let unexpired = self.with_expired_counters_reset(expired_at, written_at)?;
         let has_sums = cluster_version >= ClusterVersion::FIFTH;
-        let removals = Removals::stored_in(&self.versions);
+        let removals = Removals::after_expiry(&self.versions, expired_at);
         let mut scan = Scan { actor: first.actor, written_at, later, has_sums, expiries, removals, removed: vec![] };
         let mut versions: SmallVec<[Version; 1]> = SmallVec::with_capacity(self.versions.len() + targets.len() + 2);
         let mut replaced = VersionSet { history: self.history.clone(), ..VersionSet::default() };
@@ -129,10 +129,10 @@ impl VersionSet {
             let is_replaced = match (version.field(), version.marker()) {
                 // A lifetime that has ended still covers the fields that this coordinator has not seen, until a
                 // later one does.
-                (_, Some(Marker::KeyTtl(lifetime))) if lifetime.until <= expired_at => {
+                (_, Some(Marker::KeyTtl(lifetime, _))) if lifetime.until <= expired_at => {
                     lifetime.until < expired_at && lifetime.until <= gc_before
                 }
-                (_, Some(Marker::KeyTtl(_))) => {
+                (_, Some(Marker::KeyTtl(..))) => {
                     let is_later = ttl_end.is_some() && version.is_later(&scan.later);
                     keeps_later |= is_later;
                     ttl_end.is_some() && !is_later
@@ -160,11 +160,6 @@ impl VersionSet {
             write.replicas_read = 0;
         }
         versions.extend(resets::reset_all(scan.removed.iter().copied(), written_at, written_at)?);
-        if let Some(until) = ttl_end {
-            let since = self.alive_since(&scan.expiries, expired_by).min(written_at);
-            let marker = Marker::KeyTtl(KeyTtl { since, until });
-            versions.push(Version::draft(Field { name: "".into(), is_counter: false }, None, Some(marker), written_at));
-        }
 
         let mut dot = first;
         let mut may_grow = false;
@@ -185,6 +180,10 @@ impl VersionSet {
             let extras = Some(Box::new(extras));
             versions.push(Version { dot, value: Some(value), written_at: target.written_at, logical_time: 0, extras });
             dot.counter += 1;
+        }
+        if let Some(until) = ttl_end {
+            let since = self.alive_since(&scan.expiries, expired_by).min(written_at);
+            versions.push(KeyTtl { since, until }.draft(&versions, written_at));
         }
         let forgotten = resets::forgettable(versions.iter(), &environment);
         if !forgotten.is_empty() {

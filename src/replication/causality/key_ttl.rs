@@ -4,13 +4,17 @@
 //! ends last counts. However, a coordinator that has none of the key's data cannot know that the key has expired. A
 //! lifetime therefore extends only those that had not ended when it began.
 //!
+//! The end of a lifetime is a remove, but no write marks it, and an actor that has missed the TTL goes on extending its
+//! [sums](super::sums). The patch therefore stores the floors of the sums that it has seen, which apply from then on.
+//!
 //! A put or delete ends the TTL for the fields that are written after it, but not for those that it has missed. It
 //! starts a new *generation* of logical time, which tells the two apart without a clock.
 
+use sloop_wire::message::Field;
 use sloop_wire::types::WallTime;
 use smallvec::SmallVec;
 
-use super::{Marker, Removals, Version, WriteEnvironment};
+use super::{CounterFloor, Marker, Removals, Version, WriteEnvironment};
 
 /// The time for which a patch keeps the fields of its key, in cluster time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,6 +28,14 @@ pub struct KeyTtl {
 impl KeyTtl {
     /// The end of the lifetime that clears a TTL.
     pub const NEVER: WallTime = WallTime(u64::MAX);
+
+    /// Returns a [draft](Version::draft) that gives this lifetime to a key with `versions`.
+    pub(super) fn draft(self, versions: &[Version], written_at: WallTime) -> Version {
+        let expiring = versions.iter().filter(|version| self.until != KeyTtl::NEVER && version.written_at < self.until);
+        let floors = Removals::new(expiring.filter_map(Version::floor).collect(), Vec::new()).floors;
+        let field = Field { name: "".into(), is_counter: false };
+        Version::draft(field, None, Some(Marker::KeyTtl(self, floors)), written_at)
+    }
 }
 
 /// A lifetime that a put or delete has replaced. It still applies to the fields that were concurrent with that write.
@@ -54,7 +66,7 @@ pub(super) struct Expiries {
 impl Expiries {
     #[inline]
     pub(super) fn of(versions: &[Version]) -> Expiries {
-        let has_ttl = |marker: &Marker| matches!(marker, Marker::KeyTtl(_) | Marker::Removals(_));
+        let has_ttl = |marker: &Marker| matches!(marker, Marker::KeyTtl(..) | Marker::Removals(_));
         if versions.iter().filter_map(Version::marker).any(has_ttl) {
             Expiries::merge(versions)
         } else {
@@ -167,7 +179,15 @@ impl Version {
     /// Returns the lifetime that the version gives its key, if it belongs to the reserved field.
     #[inline]
     pub fn key_ttl(&self) -> Option<KeyTtl> {
-        if let Marker::KeyTtl(lifetime) = self.marker()? { Some(*lifetime) } else { None }
+        if let Marker::KeyTtl(lifetime, _) = self.marker()? { Some(*lifetime) } else { None }
+    }
+
+    /// Returns the floors that the version's lifetime has left, if the key has expired at `expired_at`.
+    pub(super) fn expired_floors(&self, expired_at: WallTime) -> &[CounterFloor] {
+        match self.marker() {
+            Some(Marker::KeyTtl(lifetime, floors)) if lifetime.until <= expired_at => floors,
+            _ => &[],
+        }
     }
 
     /// Returns whether the version belongs to a field, and was written before `time`.

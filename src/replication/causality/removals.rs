@@ -11,7 +11,7 @@ use sloop_wire::types::{ActorId, Dot, WallTime};
 use smallvec::SmallVec;
 
 use super::digest::Digest;
-use super::key_ttl::{self, RemovedTtl};
+use super::key_ttl::{self, Expiries, RemovedTtl};
 use super::sums::SumId;
 use super::{Context, CounterFloor, CreatedVersion, DotRange, Marker, Supersedes, Version, VersionSet, Write};
 use crate::ids::ClusterVersion;
@@ -87,6 +87,19 @@ impl Removals {
         }
         let ttls = Vec::from_iter(stored.clone().flat_map(|other| &other.ttls).copied());
         Cow::Owned(first.with(stored.flat_map(|other| &other.floors).copied(), &ttls))
+    }
+
+    /// Returns the stored removals, and those of the lifetimes that have ended with the key's expiry at `expired_at`.
+    #[inline]
+    pub(super) fn after_expiry(versions: &[Version], expired_at: WallTime) -> Cow<'_, Removals> {
+        let stored = Removals::stored_in(versions);
+        if expired_at == WallTime(0) {
+            return stored;
+        }
+        // A sum without a version was removed since, and its floor may have been forgotten for good.
+        let open = sum_ids(versions);
+        let floors = versions.iter().flat_map(|version| version.expired_floors(expired_at));
+        Cow::Owned(stored.with(floors.filter(|floor| open.binary_search(&floor.id()).is_ok()).copied(), &[]))
     }
 
     /// Returns the removals that are left when all of `versions` are replaced.
@@ -170,6 +183,11 @@ impl Version {
 }
 
 impl VersionSet {
+    /// Returns the removals that apply to a get at `now`.
+    pub fn removals_at(&self, now: WallTime) -> Cow<'_, Removals> {
+        Removals::after_expiry(&self.versions, Expiries::of(&self.versions).passed_by(now))
+    }
+
     /// Returns whether a put or delete has to be created with [`VersionSet::replace`].
     #[inline]
     pub fn needs_replace(&self, supersedes: &Supersedes) -> bool {

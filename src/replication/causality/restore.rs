@@ -76,7 +76,7 @@ impl VersionSet {
                 Some(_) if saved.is_key_ttl() => {
                     let until = extras.expires_at.take().unwrap_or(KeyTtl::NEVER);
                     let lifetime = KeyTtl { since: written_at, until };
-                    (value, extras.marker) = (None, Some(Box::new(Marker::KeyTtl(lifetime))));
+                    (value, extras.marker) = (None, Some(Box::new(Marker::KeyTtl(lifetime, Vec::new()))));
                 }
                 Some(_) => {}
             }

@@ -1,16 +1,24 @@
 //! Turns the versions of a key into what a get returns.
 
+use std::cmp::Reverse;
+
 use sloop_wire::message::Sibling;
 use sloop_wire::types::{Value, WallTime};
 
 use super::counter::Counter;
 use super::key_ttl::Expiries;
 use super::sums::Count;
-use super::{Removals, Version, VersionSet, resets};
+use super::{KeyTtl, Removals, Version, VersionSet, resets};
 
 impl VersionSet {
     /// Returns what a get sees at `now`: the [visible](VersionSet::visible) values, and then the count of each counter.
     pub fn siblings(&self, now: WallTime) -> Vec<Sibling> {
+        self.siblings_and_steps(now, &mut Vec::new())
+    }
+
+    /// Returns the [siblings](VersionSet::siblings), and appends the
+    /// [steps](sloop_wire::message::ReadResult::count_steps) of their counters to `steps`.
+    pub fn siblings_and_steps(&self, now: WallTime, steps: &mut Vec<Sibling>) -> Vec<Sibling> {
         let expiries = Expiries::of(&self.versions);
         let mut siblings = Vec::with_capacity(self.versions.len());
         let mut counters = Vec::new();
@@ -25,7 +33,7 @@ impl VersionSet {
         if counters.is_empty() {
             return siblings;
         }
-        let removals = Removals::stored_in(&self.versions);
+        let removals = Removals::after_expiry(&self.versions, expiries.passed_by(now));
         counters.sort_by(|left, right| {
             let order = |version: &Version| (version.sum().is_some(), version.written_at);
             left.field().cmp(&right.field()).then_with(|| order(left).cmp(&order(right)))
@@ -35,14 +43,21 @@ impl VersionSet {
             let (older_count, mut latest) = older_count(older, expiries.passed_by(now));
             // The counter exists until the last of its parts expires.
             let mut expires_at = latest.map_or(Some(now), |version| expiries.of_version(version));
+            let latest_older = latest;
+            let mut expires_in_steps = false;
             let mut count = Count::default();
             for &version in sums.iter().filter(|version| !version.is_tombstone()) {
                 let end = expiries.of_version(version);
                 if end.is_none_or(|end| now < end) {
                     count.add(version, &removals);
+                    expires_in_steps |= latest.is_some() && end != expires_at;
                     expires_at = expires_at.zip(end).map(|(left, right)| left.max(right));
                     latest = Some(version);
                 }
+            }
+            if expires_in_steps {
+                let live = sums.iter().filter(|version| !version.is_tombstone() && !expiries.has_expired(version, now));
+                steps.extend(count_steps(live.copied().chain(latest_older), older_count, &expiries, &removals));
             }
             siblings.extend(latest.map(|latest| sibling(latest, count.to_decimal(older_count), expires_at)));
         }
@@ -71,6 +86,28 @@ impl Version {
 
 fn sibling(version: &Version, value: Value, expires_at: Option<WallTime>) -> Sibling {
     Sibling { dot: version.dot, field: version.field().cloned(), value, written_at: version.written_at, expires_at }
+}
+
+/// Returns the count that the `parts` of a counter have until each of their expiry times, from the last to the first.
+/// `older` lasts as long as the key, so it is in all of them.
+fn count_steps<'a>(
+    parts: impl Iterator<Item = &'a Version>,
+    older: i64,
+    expiries: &Expiries,
+    removals: &Removals,
+) -> Vec<Sibling> {
+    let mut parts = Vec::from_iter(parts.map(|version| (expiries.of_version(version), version)));
+    parts.sort_by_key(|(end, _)| Reverse(end.unwrap_or(KeyTtl::NEVER)));
+    let mut count = Count::default();
+    let mut steps = Vec::new();
+    for together in parts.chunk_by(|left, right| left.0 == right.0) {
+        for (_, version) in together {
+            count.add(version, removals);
+        }
+        let (end, version) = together[0];
+        steps.push(sibling(version, count.to_decimal(older), end));
+    }
+    steps
 }
 
 /// Returns the count of a counter's versions from before cluster version 5, and the latest of them if a get shows it.

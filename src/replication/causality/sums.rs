@@ -50,7 +50,7 @@ pub(super) struct Count {
 
 impl Sum {
     /// The start of a *base*, which is never extended and needs no floor. Of concurrent bases only the latest counts,
-    /// so a restore can be repeated through any coordinator.
+    /// so a restore can be repeated through any coordinator. A count that expires in steps has a base for each.
     pub const BASE: u64 = 0;
 }
 

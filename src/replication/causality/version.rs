@@ -4,7 +4,7 @@ use sloop_wire::message::{Expiry, Field, WriteMode, write_digest};
 use sloop_wire::types::{Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
-use super::{KeyTtl, Register, Removals, Sum};
+use super::{CounterFloor, KeyTtl, Register, Removals, Sum};
 
 /// A value or tombstone created by one write. A dot always identifies the same version.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,8 +50,8 @@ pub struct VersionExtras {
 pub enum Marker {
     /// The entries of a counter from before cluster version 5, with an offset that cancels them.
     RemovedCounter(Value),
-    /// The key's TTL. The name of its field is empty.
-    KeyTtl(KeyTtl),
+    /// The key's TTL, and the floors that its end leaves, sorted. The name of its field is empty.
+    KeyTtl(KeyTtl, Vec<CounterFloor>),
     /// One actor's part of a counter.
     Sum(Sum),
     /// What the key remembers of its removes. Its field is a counter with an empty name.
@@ -143,7 +143,7 @@ impl Marker {
     fn bytes(&self) -> usize {
         match self {
             Marker::RemovedCounter(entries) => entries.len(),
-            Marker::KeyTtl(lifetime) => size_of_val(lifetime),
+            Marker::KeyTtl(lifetime, floors) => size_of_val(lifetime) + size_of_val(&**floors),
             Marker::Sum(sum) => size_of_val(sum),
             Marker::Removals(removals) => removals.bytes(),
         }

@@ -76,8 +76,8 @@ mod tests {
         let keys = Vec::from_iter((0..300).map(|i| Key::new(format!("={i:03}")).unwrap()));
         let unconfirmed = keys.iter().step_by(2).cloned().collect();
         let unlisted = Key::new("=001a").unwrap();
-        let (siblings, context, quorum, fields_expire_at, replica_names) = Default::default();
-        let read = ReadResult { siblings, context, quorum, fields_expire_at, replica_names };
+        let (siblings, count_steps, context, quorum, fields_expire_at, replica_names) = Default::default();
+        let read = ReadResult { siblings, count_steps, context, quorum, fields_expire_at, replica_names };
         let reads = [&keys[1], &unlisted, &keys[299]].map(|key| (key.clone(), read.clone())).into();
         let PendingPage { page, undecided } =
             PendingPage::new(Page { keys: keys.clone(), reads, ..Page::default() }, &unconfirmed);

@@ -18,7 +18,7 @@ use super::fanout::{Fanout, on_layout_mismatch};
 use super::responses::Responses;
 use super::staleness;
 use super::write::{PendingWrite, has_seen_operation};
-use crate::causality::{CausalHistory, Context, KeyTtl, Operation, Removals, VersionSet};
+use crate::causality::{CausalHistory, Context, KeyTtl, Operation, VersionSet};
 use crate::io::{Cached, LoadMode, LoadResult, Unreadable};
 use crate::limits::READ_ALL_ONE_IN;
 use crate::peer::background_work::BackgroundWork;
@@ -687,8 +687,10 @@ impl Read {
 #[inline(always)]
 pub(super) fn read_result(state: &ShardState, key: &Key, versions: &VersionSet, quorum: QuorumReport) -> ReadResult {
     let now = state.cluster_time();
+    let mut count_steps = Vec::new();
     ReadResult {
-        siblings: versions.siblings(now),
+        siblings: versions.siblings_and_steps(now, &mut count_steps),
+        count_steps,
         fields_expire_at: versions.fields_expire_at(now),
         context: versions.context_token(state.context_key, key, state.view.version),
         quorum,
@@ -698,7 +700,7 @@ pub(super) fn read_result(state: &ShardState, key: &Key, versions: &VersionSet, 
 
 fn list_versions(state: &ShardState, key: &Key, versions: &VersionSet) -> VersionList {
     // The floors are taken out of the sums that they belong to.
-    let removals = Removals::stored_in(versions.as_slice());
+    let removals = versions.removals_at(state.cluster_time());
     let infos = versions.as_slice().iter().filter(|version| version.removals().is_none()).map(|version| VersionInfo {
         dot: version.dot,
         node: state.view.actor_name(version.dot.actor),

@@ -42,7 +42,14 @@ impl TestWorker {
 fn empty_read() -> Outcome {
     let quorum = Quorums::of(&View::standalone("a", ShardMap { count: 1, salt: 0 }, 1).layout).read_capped(0).report();
     let context = VersionSet::default().context().encode(ContextKey::new(7), &Key::new("a").unwrap());
-    Ok(Reply::Read(ReadResult { siblings: vec![], context, quorum, fields_expire_at: None, replica_names: vec![] }))
+    Ok(Reply::Read(ReadResult {
+        siblings: vec![],
+        context,
+        quorum,
+        count_steps: Vec::new(),
+        fields_expire_at: None,
+        replica_names: vec![],
+    }))
 }
 
 #[test]

@@ -41,6 +41,8 @@ pub(crate) fn parse(backup: impl Read) -> io::Result<SavedKeys> {
                 Sibling::Binary { value_base64 } => (None, BASE64.decode(value_base64).map_err(io::Error::other)?),
             };
             let field = counter.map(|name| Field { name: name.into(), is_counter: true });
+            // Of the counts that a counter will have, the last is the current one.
+            values.pop_if(|(previous, _)| field.is_some() && *previous == field);
             values.push((field, Value::new(bytes).map_err(io::Error::other)?));
         }
         if saved.insert(key.clone(), values).is_some() {

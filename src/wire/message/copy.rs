@@ -21,7 +21,8 @@ pub struct SavedValue {
 pub struct KeyCopy {
     /// The context of that read.
     pub context: Bytes,
-    /// The values. Of siblings, the last becomes the latest.
+    /// The values. Of siblings, the last becomes the latest. Of the counts of one counter, the last holds until it
+    /// expires, and then the one before it.
     pub values: Vec<SavedValue>,
 }
 
@@ -74,14 +75,18 @@ impl SavedValue {
             if *is_counter && parse_integer(value.as_bytes()).is_none() {
                 return Err(format!("the counter {name:?} is not an integer of 64 bits"));
             }
-            counters.extend((*is_counter || name.is_empty()).then_some(name));
+            counters.extend((*is_counter || name.is_empty()).then_some((name, *expires_at)));
         }
-        counters.sort_unstable();
-        match counters.windows(2).find(|pair| pair[0] == pair[1]) {
-            Some([name, _]) if name.is_empty() => Err("the key has two TTLs".to_owned()),
-            Some(pair) => Err(format!("the key has the counter {:?} twice", pair[0])),
-            None => Ok(()),
+        counters.sort_by_key(|(name, _)| *name);
+        for ((name, end), (next, next_end)) in counters.iter().zip(counters.iter().skip(1)) {
+            if name == next && name.is_empty() {
+                return Err("the key has two TTLs".to_owned());
+            }
+            if name == next && next_end.is_none_or(|next_end| end.is_some_and(|end| end <= next_end)) {
+                return Err(format!("the key has the counter {name:?} twice, and the second does not expire first"));
+            }
         }
+        Ok(())
     }
 }
 

@@ -97,6 +97,9 @@ pub struct Sibling {
 pub struct ReadResult {
     /// All live values, sorted by dot, and then one for each counter. Empty if the key is absent or deleted.
     pub siblings: Vec<Sibling>,
+    /// For each counter whose adds expire at different times, every count that it will have, from the last to the
+    /// current one. Each holds until its `expires_at`. A copy of the key has these in place of the counter's sibling.
+    pub count_steps: Vec<Sibling>,
     /// When the key's fields and counters expire, if a patch has given it a TTL that is still running. The TTL outlasts
     /// the removal of the last field.
     pub fields_expire_at: Option<WallTime>,

@@ -148,6 +148,7 @@ fn entry(key: &[u8], siblings: &[(&[u8], Option<u64>)]) -> Entry {
         siblings: siblings.iter().map(sibling).collect(),
         context: bytes::Bytes::new(),
         quorum: QuorumReport::default(),
+        count_steps: Vec::new(),
         fields_expire_at: None,
         replica_names: vec![],
     };
@@ -209,6 +210,28 @@ async fn load_restores_fields_and_exact_counts() {
     }
     patch("k --add n=1").await;
     assert_eq!(shell.client.get("k").await.unwrap().counters()["n"], 6);
+}
+
+#[tokio::test]
+async fn copy_has_each_count_of_a_counter_whose_adds_expire_apart() {
+    let (source, copy) = (Shell::start().await, Shell::start().await);
+    source.patch("k --add n=100 --ttl 1h").await;
+    let read = source.client.get("k").await.unwrap();
+    source.patch("k --add n=1").await;
+    source.client.delete("k").context(&read).await.unwrap();
+    source.patch("k --add n=20").await;
+    let end = read.reply().fields_expire_at.unwrap().0;
+    let counts = format!(r#"{{"counter":"n","value":"20"}},{{"counter":"n","value":"21","expiresAtMillis":{end}}}"#);
+    let line = format!(r#"{{"key":"k","siblings":[{counts}]}}"#);
+    let dump = source.dump(&[]).await;
+    assert_eq!(dump.lines().nth(1), Some(&*line));
+    for summary in ["1 written", "0 written"] {
+        assert!(copy.load(&[], &dump).await.unwrap().contains(summary));
+        assert_eq!(copy.dump(&[]).await.lines().nth(1), Some(&*line));
+    }
+    assert_eq!(copy.client.get("k").await.unwrap().counters()["n"], 21);
+    copy.load(&[], &dump.replace(&end.to_string(), "1600000000000")).await.unwrap();
+    assert_eq!(copy.client.get("k").await.unwrap().counters()["n"], 20);
 }
 
 #[tokio::test]

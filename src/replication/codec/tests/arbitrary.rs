@@ -336,9 +336,11 @@ fn read_reply() -> BoxedStrategy<Reply> {
 fn read_result() -> BoxedStrategy<ReadResult> {
     let sibling = (dot(), field(), value(), wall_time(), expires_at())
         .prop_map(|(dot, field, value, written_at, expires_at)| Sibling { dot, field, value, written_at, expires_at });
-    (vec(sibling, 0..4), bytes(0..90), quorum_report(), vec("[a-z]{0,9}", 0..4), expires_at())
-        .prop_map(|(siblings, context, quorum, replica_names, fields_expire_at)| ReadResult {
+    let siblings = vec(sibling, 0..4).boxed();
+    (siblings.clone(), siblings, bytes(0..90), quorum_report(), vec("[a-z]{0,9}", 0..4), expires_at())
+        .prop_map(|(siblings, count_steps, context, quorum, replica_names, fields_expire_at)| ReadResult {
             siblings,
+            count_steps,
             context,
             quorum,
             fields_expire_at,

@@ -351,6 +351,7 @@ fn responses() -> Vec<Sample> {
         }],
         context: context.clone(),
         quorum: quorum_report(),
+        count_steps: Vec::new(),
         fields_expire_at: None,
         replica_names: vec![],
     });
@@ -359,6 +360,7 @@ fn responses() -> Vec<Sample> {
             siblings: vec![],
             context: Bytes::new(),
             quorum,
+            count_steps: Vec::new(),
             fields_expire_at: None,
             replica_names,
         })
@@ -420,6 +422,7 @@ fn responses() -> Vec<Sample> {
         siblings: siblings_of_fields.into(),
         context: Bytes::new(),
         quorum: quorum_report(),
+        count_steps: Vec::new(),
         fields_expire_at: None,
         replica_names: vec![],
     };
@@ -431,6 +434,7 @@ fn responses() -> Vec<Sample> {
         single("read-absent", absent.clone()),
         single("read-names", named),
         single("read-fields", Reply::Read(fields.clone())),
+        single("read-steps", Reply::Read(ReadResult { count_steps: fields.siblings[2..].to_vec(), ..fields.clone() })),
         single("read-expiring-fields", Reply::Read(ReadResult { fields_expire_at: Some(WallTime(9)), ..fields })),
         single("write", written.clone()),
         single("edit", edited),

@@ -110,6 +110,7 @@ fn read_outcome(siblings: u64, bytes: usize) -> Outcome {
         siblings: (1..=siblings).map(sibling).collect(),
         context: Bytes::new(),
         quorum: QuorumReport::default(),
+        count_steps: Vec::new(),
         fields_expire_at: None,
         replica_names: vec![],
     }))

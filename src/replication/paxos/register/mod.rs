@@ -457,6 +457,7 @@ fn read_result(key: &Key, sibling: Option<Sibling>) -> ReadResult {
         context: revision_context(key, sibling.as_ref().map_or(0, |sibling| sibling.dot.counter)),
         siblings: sibling.into_iter().collect(),
         quorum: QuorumReport::default(),
+        count_steps: Vec::new(),
         fields_expire_at: None,
         replica_names: Vec::new(),
     }

@@ -97,9 +97,9 @@ impl Connection {
     pub fn respond_to_client(&self, tag: RequestTag, response: &ClientResponse) -> usize {
         let substitute = match &self.protocol {
             Protocol::Binary(Binary { features, .. })
-                if !features.contains(Features(Features::FIELDS.0 | Features::KEY_TTL.0)) =>
+                if !features.contains(Features(Features::FIELDS.0 | Features::KEY_TTL.0 | Features::COPIES.0)) =>
             {
-                features.refuse_unreadable(response)
+                features.replace_unreadable(response)
             }
             _ => None,
         };

@@ -114,6 +114,7 @@ fn partial_write_resumes_when_writable() {
         siblings,
         context: bytes::Bytes::new(),
         quorum: QuorumReport::default(),
+        count_steps: Vec::new(),
         fields_expire_at: None,
         replica_names: vec![],
     };

@@ -151,8 +151,14 @@ fn reads_of_one_key_share_a_get() {
     let mut session = session();
     run(&mut session, &["MULTI", "TTL app:a", "MGET app:a app:a", "EXEC"], false);
     let quorum = QuorumReport::default();
-    let absent =
-        ReadResult { siblings: vec![], context: Bytes::new(), quorum, fields_expire_at: None, replica_names: vec![] };
+    let absent = ReadResult {
+        siblings: vec![],
+        context: Bytes::new(),
+        quorum,
+        count_steps: Vec::new(),
+        fields_expire_at: None,
+        replica_names: vec![],
+    };
     let (request, replies) = complete(&mut session, Ok(Reply::Read(absent)));
     assert!(matches!(request, Request::Get(_)));
     assert_eq!(replies, "*2\r\n:-2\r\n*2\r\n$-1\r\n$-1\r\n");
@@ -210,6 +216,7 @@ fn rename(commands: &[&str], writes: Vec<Outcome>) -> String {
         siblings,
         context: Bytes::new(),
         quorum,
+        count_steps: Vec::new(),
         fields_expire_at: None,
         replica_names: vec![],
     });

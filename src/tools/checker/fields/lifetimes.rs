@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_wire::message::Field;
 use sloop_wire::types::{Key, Value};
 
+use super::counter::Counter;
 use crate::history::{Action, OpId, Operation, Outcome, Patch, Replaces, Timeline, Timestamp};
 use crate::ordinary::Write;
 use crate::violation::{Violation, ViolationKind};
@@ -160,7 +161,9 @@ impl<'a> Lifetimes<'a> {
         }
         // Whoever has replaced `last` has seen the same fields, and has removed them or given them a new lifetime.
         let current = started.iter().filter(|lifetime| lifetime.settled_at >= last.operation.start);
-        let earliest_end = current.map(|lifetime| lifetime.expiry.0).min()?;
+        let earliest_end = current.clone().map(|lifetime| lifetime.expiry.0).min()?;
+        // A patch that arrives after the end of its own TTL cannot tell the earlier adds from the later ones.
+        let is_prompt = current.clone().all(|lifetime| lifetime.settled_at < lifetime.expiry.0);
         // A put or delete leaves the lifetime to the other fields, except those that may have been written after it.
         let is_before = |write: &&&Write<'_>| last.ran_on_replica() && write.precedes(last.operation, self.timeline);
         let overwritten_at = self.overwrites.iter().find(|write| !is_before(write)).map(|write| write.operation.start);
@@ -168,10 +171,21 @@ impl<'a> Lifetimes<'a> {
             let is_undone_clear = other.expiry.1 == Timestamp::NEVER && self.must_replace(last, other);
             other.expiry.1 < read.start || (is_undone_clear && overwritten_at.is_none())
         });
+        let is_seen = |write: &Write<'_>| write.operation.id == last.operation.id || is_before(&&write);
         let is_covered = |write: &Write<'_>| {
             let is_left_to_it = is_over && overwritten_at.is_none_or(|time| write.settled_at < time);
-            write.cutoff < earliest_end
-                && (write.operation.id == last.operation.id || is_before(&&write) || is_left_to_it)
+            write.cutoff < earliest_end && (is_seen(write) || is_left_to_it)
+        };
+        // The adds that the TTL has seen are gone, even if others keep their counter alive.
+        let has_expired_add = |field: &Field, count: &Value| {
+            let adds = Counter::new(&field.name, self.writes).adds_in(count);
+            self.writes.iter().any(|write| {
+                let amount = write.patch().and_then(|patch| patch.add.get(&*field.name));
+                amount.is_some_and(|amount| adds.contains(&Patch::amount_as_value(*amount)))
+                    && write.ran_once
+                    && write.cutoff < earliest_end
+                    && is_seen(write)
+            })
         };
         let has_expired = |field: &Field, value: &Value| {
             let sets =
@@ -182,7 +196,8 @@ impl<'a> Lifetimes<'a> {
                         if field.is_counter { patch.add.contains_key(&*field.name) } else { sets(patch) }
                     })
                 });
-            writers.next().is_some_and(is_covered) && writers.all(is_covered)
+            (writers.next().is_some_and(is_covered) && writers.all(is_covered))
+                || (field.is_counter && is_prompt && has_expired_add(field, value))
         };
         let mut fields = values.iter().filter_map(|(field, value)| Some((field.as_ref()?, value)));
         let (field, _) = fields.find(|(field, value)| has_expired(field, value))?;

@@ -238,6 +238,12 @@ mod tests {
     }
 
     #[test]
+    fn later_add_does_not_revive_an_expired_one() {
+        let patches = [(1, 2, r#""add":{"n":1}"#), (3, 4, r#""keyTtlMs":20000"#), (30, 31, r#""add":{"n":16}"#)];
+        assert_eq!([16, 17].map(|count| count_verdict(&patches, 40, count).concat()), ["", "expired"]);
+    }
+
+    #[test]
     fn counter_expires_with_its_key() {
         let verdicts = |later: &str, read_at| {
             let patches = [(1, 2, r#""add":{"n":1}"#), (3, 4, r#""keyTtlMs":20000"#), (10, 11, later)];

@@ -59,6 +59,7 @@ fn found(siblings: usize) -> ClientResponse {
         siblings: vec![sibling; siblings],
         context,
         quorum: QuorumReport::default(),
+        count_steps: Vec::new(),
         fields_expire_at: None,
         replica_names: vec![],
     };

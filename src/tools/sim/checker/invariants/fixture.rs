@@ -165,6 +165,7 @@ pub(super) fn found(context_key: ContextKey, versions: &[(Dot, &'static str)], r
         siblings: versions.iter().map(sibling).collect(),
         context,
         quorum,
+        count_steps: Vec::new(),
         fields_expire_at: None,
         replica_names: vec![],
     }

@@ -125,7 +125,7 @@ fn patch_must_remove_expired_fields() {
         Version { extras: extras.boxed(), ..version(dot(1, counter), value) }
     };
     let receipt = |time| Version { written_at: WallTime(time), ..version(dot(1, 9), None) };
-    let lifetime = field(3, "", None, Some(Marker::KeyTtl(KeyTtl { since: WallTime(0), until: WallTime(50) })));
+    let lifetime = field(3, "", None, Some(Marker::KeyTtl(KeyTtl { since: WallTime(0), until: WallTime(50) }, vec![])));
     let (old, new) = (field(4, "a", Some("v"), None), field(5, "b", Some("v"), None));
     assert_eq!(
         [49, 50].map(|time| may_write(&[&lifetime, &old], &[&lifetime, &old, &new, &receipt(time)])),

@@ -50,8 +50,11 @@ fn wait_until_noticed(cluster: &TestCluster, index: usize, up: usize) {
 fn assert_absent_after_split(write: impl FnOnce(&TestCluster) -> Vec<String>) {
     let cluster = TestCluster::with_proxies(5, &[]);
     for_links(&MINORITY, &MAJORITY, |a, b| cluster.cut(a, b));
-    wait_until_noticed(&cluster, 0, MINORITY.len());
-    wait_until_noticed(&cluster, 2, MAJORITY.len());
+    for side in [&MINORITY[..], &MAJORITY[..]] {
+        for &index in side {
+            wait_until_noticed(&cluster, index, side.len());
+        }
+    }
     let mut keys = write(&cluster);
 
     for_links(&MINORITY, &MAJORITY, |a, b| cluster.heal(a, b));
@@ -67,8 +70,8 @@ fn delete_in_a_split_replaces_the_earlier_write() {
         let seeds = seeds(cluster);
         let mut written = keys("cli");
         for (i, key) in written.iter().enumerate() {
-            cluster.sloop(i % 5, &["put", key, "ann"]).ok();
-            cluster.sloop((i + 2) % 5, &["del", key]).ok();
+            cluster.sloop(i % 5, &["put", key, "ann", "--deadline", "60s"]).ok();
+            cluster.sloop((i + 2) % 5, &["del", key, "--deadline", "60s"]).ok();
         }
         runtime().block_on(async {
             for (name, client) in [

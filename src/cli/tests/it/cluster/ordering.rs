@@ -212,7 +212,7 @@ fn repeated_http_add_counts_once_at_a_replica_that_has_missed_it() {
                     .status,
                 200
             );
-            eventually("node 2 has the add", || cluster.node(2).get(&format!("/kv/{key}?r=1")).status == 200);
+            eventually("node 2 has the add", || !cluster.node(2).local_versions(&key).is_empty());
         }
     }
     cluster.heal(0, 1);

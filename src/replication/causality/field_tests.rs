@@ -274,6 +274,18 @@ fn node_that_has_missed_a_ttl_does_not_revive_what_has_expired() {
 }
 
 #[test]
+fn ended_ttls_do_not_keep_their_floors() {
+    let [mut a] = replicas();
+    let adds = String::from_iter((0..100).map(|i| format!("n{i}+1 ")));
+    let sizes = Vec::from_iter((1..=20).map(|period| {
+        a.patch(period * 20, &format!("{adds}until:{}", period * 20 + 10));
+        assert!(a.get(period * 20).starts_with("n0=1 n1=1 "));
+        a.versions.bytes()
+    }));
+    assert!(sizes[19] - sizes[9] < 10 * 200, "{sizes:?}");
+}
+
+#[test]
 fn ttl_that_is_renewed_takes_nothing_from_a_count() {
     let [mut a, mut b, mut c] = replicas();
     b.patch(10, "n+100");

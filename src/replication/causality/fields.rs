@@ -124,13 +124,24 @@ impl VersionSet {
         let mut replaced = VersionSet { history: self.history.clone(), ..VersionSet::default() };
         let mut keeps_later = false;
         let mut last_logical_time = 0;
+        let last_ended = self.versions.iter().filter_map(Version::key_ttl).filter(|ttl| ttl.until == expired_at);
+        let last_start = last_ended.map(|ttl| ttl.since).min().unwrap_or_default();
         for version in unexpired.iter() {
             last_logical_time = last_logical_time.max(version.logical_time);
             let is_replaced = match (version.field(), version.marker()) {
                 // A lifetime that has ended still covers the fields that this coordinator has not seen, until a
                 // later one does.
-                (_, Some(Marker::KeyTtl(lifetime, _))) if lifetime.until <= expired_at => {
-                    lifetime.until < expired_at && lifetime.until <= gc_before
+                (_, Some(Marker::KeyTtl(lifetime, floors))) if lifetime.until <= expired_at => {
+                    let is_past = lifetime.until < expired_at;
+                    let is_obsolete = is_past && lifetime.until <= gc_before;
+                    // The removals take over its floors, which would otherwise pile up for the grace period. The copy
+                    // can survive a concurrent delete, so it must end before the lifetime that follows it.
+                    let sheds_floors = is_past && !is_obsolete && !floors.is_empty() && lifetime.until <= last_start;
+                    if sheds_floors {
+                        let logical_time = version.logical_time;
+                        versions.push(Version { logical_time, ..lifetime.draft(&[], version.written_at) });
+                    }
+                    is_obsolete || sheds_floors
                 }
                 (_, Some(Marker::KeyTtl(..))) => {
                     let is_later = ttl_end.is_some() && version.is_later(&scan.later);

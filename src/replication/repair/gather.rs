@@ -228,7 +228,9 @@ impl Gathering {
 }
 
 fn can_gather(state: &ShardState) -> bool {
-    state.view.epoch > 0 && !state.partitions().any(|partition| state.is_missing(partition))
+    // A fallback that is missing a partition tells that to the replicas that gather from it.
+    let lacks = |partition| state.is_missing(partition) && state.view.is_write_replica(state.view.me, partition);
+    state.view.epoch > 0 && !state.partitions().any(lacks)
 }
 
 /// Returns the other copies of the partitions that this shard replicates.

@@ -573,7 +573,8 @@ impl Read {
         let is_late = |replica: &NodeId| state.verdict(partition, *replica) >= Verdict::Late;
         let can_do_without = || {
             let fallbacks = state.view.fallbacks(partition).len();
-            self.pending_write().is_some_and(|write| self.responses.len() + fallbacks >= write.needed.into())
+            self.pending_write()
+                .is_some_and(|write| !write.may_add_again() && self.responses.len() + fallbacks >= write.needed.into())
         };
         state.now.instant >= self.halfway_to_deadline || (self.fanout.in_flight.iter().all(is_late) && can_do_without())
     }

@@ -155,6 +155,11 @@ impl PendingWrite {
             && (!self.is_blind_delete() || responses >= self.delete_quorum(state.quorums).into())
     }
 
+    /// Returns whether the write would count twice if its read missed an earlier attempt.
+    pub(super) fn may_add_again(&self) -> bool {
+        self.operation.is_some() && self.adds()
+    }
+
     /// Takes the result of the read, in which `undecodable` replicas have counted as empty.
     pub(super) fn on_read(&mut self, responses: &Responses, undecodable: u8) {
         self.read_versions = responses.merge_complete();

@@ -204,7 +204,7 @@ fn repeated_http_add_counts_once_at_a_replica_that_has_missed_it() {
     cluster.cut(0, 1);
     for key in keys("hits") {
         for index in [0, 1] {
-            let (path, body) = (format!("/kv/{key}?w=1"), r#"{"add": {"n": 1}, "opId": "once"}"#);
+            let (path, body) = (format!("/kv/{key}?w=1&deadline_ms=20000"), r#"{"add": {"n": 1}, "opId": "once"}"#);
             assert_eq!(
                 cluster
                     .node(index)

@@ -5,7 +5,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::harness::{Exit, NodeBuilder, TestNode, copy_dir, eventually, list_files, unbase64};
-use crate::torture::corrupt_block::largest_table;
 
 const FLAGS: &[&str] = &["--cores", "1", "--memory", "96MiB", "--partitions", "16", "--change-retention", "1h"];
 const KEYS: usize = 24;
@@ -192,8 +191,9 @@ fn corrupt_last_commit_prevents_startup_until_it_is_given_up() {
 fn only_copy_of_a_tree_stays_until_it_is_given_up() {
     let history = History::record(TestNode::kill);
     let dir = history.builder.data_dir();
-    let table = largest_table(&dir);
-    let tree = table.ancestors().nth(2).unwrap();
+    // The tree with the large values has blob files.
+    let blob = list_files(&dir.join("lsm")).into_iter().find(|path| path.parent().unwrap().ends_with("blobs")).unwrap();
+    let tree = blob.ancestors().nth(2).unwrap();
     let current = tree.join("current");
     history.check_fault(current.strip_prefix(&dir).unwrap(), None);
 

@@ -204,7 +204,7 @@ impl AppState {
 async fn write(workers: &WorkerHandle, socket: &ClientSocket, mut request: KeyRequest) -> Outcome {
     loop {
         let started_at = Instant::now();
-        let outcome = workers.request_from(request.clone(), socket.last_heard()).await;
+        let outcome = workers.request_from(request.clone(), || socket.last_heard()).await;
         let has_stalled = matches!(outcome, Err(ServerError::Overloaded { cause: Some(Refusal::CoreStalled), .. }));
         let waited = started_at.elapsed();
         // A full mailbox has the same cause, but refuses at once.

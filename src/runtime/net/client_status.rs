@@ -17,8 +17,9 @@ use sloop_wire::message::{Request, ServerError};
 /// With this many unread bytes, a socket's receive window may have been full. Linux starts with twice as much.
 const FULL_WINDOW_BYTES: usize = 32 * 1_024;
 
-/// The resolution of [`input_age`].
-pub const INPUT_AGE_ERROR: Duration = Duration::from_millis(10);
+/// How much too low [`input_age`] can be. It counts kernel ticks of up to 10 ms, and that count falls behind by up to
+/// five while the CPU that keeps it does not run, as in a busy virtual machine.
+pub const INPUT_AGE_ERROR: Duration = Duration::from_millis(60);
 
 /// Whether the client of one connection has waited through a stall, and whether it is still there.
 #[derive(Clone, Copy, Debug, Default)]

@@ -265,7 +265,11 @@ impl<B: Backend> EventLoop<B> {
         }
         for message in inbox.control.try_iter().take(MESSAGES_PER_ITERATION) {
             match message {
-                ControlMessage::Request(request) => worker.on_control_request(request),
+                ControlMessage::Request(request) => {
+                    // The request may have been sent during a stall that began in this iteration.
+                    worker.refresh_clock();
+                    worker.on_control_request(request);
+                }
                 ControlMessage::Connection(accepted) => register_connection(worker, connections, accepted),
                 ControlMessage::ListClients(reply) => {
                     let clients = connections.iter().filter_map(|connection| connection.client_info(worker.instant()));

@@ -70,20 +70,21 @@ impl WorkerHandle {
     /// [`ServerError::QuorumNotMet`] if the worker does not respond by the deadline, in which case a write may still
     /// become visible.
     pub async fn request(&self, request: Request) -> Outcome {
-        self.request_from(request, None).await
+        self.request_from(request, || None).await
     }
 
-    /// Like [`WorkerHandle::request`], for a client that may have hung up. If so, it was `last_heard` this long ago,
-    /// and its write is refused if the worker has stalled since.
+    /// Like [`WorkerHandle::request`], for a client that may have hung up. If so, `last_heard` returns how long
+    /// ago it sent data, and its write is refused if the worker has stalled since.
     ///
     /// # Errors
     /// Those of [`WorkerHandle::request`].
-    pub async fn request_from(&self, request: Request, last_heard: Option<Duration>) -> Outcome {
+    pub async fn request_from(&self, request: Request, last_heard: impl FnOnce() -> Option<Duration>) -> Outcome {
         let client = self.client.clone();
         let tenant = client.as_ref().map_or(Tenant::SOLE, |client| client.access.tenant());
         let now = self.clock.instant();
         let mut arrival = Arrival::new(now, &request, Duration::ZERO);
-        if let Some(ago) = last_heard {
+        // In this order, a delay between the two makes the input seem older, and not newer.
+        if let Some(ago) = last_heard() {
             arrival.returns_after = now.saturating_sub(ago);
         }
         let core = self.cores.core_of(request.partition(self.ring));

@@ -152,6 +152,11 @@ impl Intake {
         requests
     }
 
+    /// Returns whether there are requests to dispatch.
+    pub(super) fn has_received(&self) -> bool {
+        !self.received.is_empty()
+    }
+
     /// Releases the memory of a closed connection.
     pub(super) fn release_all(&mut self, connection: &Rc<Connection>) {
         connection.drop_unstarted();

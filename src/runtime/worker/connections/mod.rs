@@ -202,6 +202,10 @@ impl Connections {
         let mut served = self.serve_links(worker);
         served += self.serve_ready(worker, &Rc::clone(&self.ready_peers), READ_QUOTA);
         served += self.serve_ready(worker, &Rc::clone(&self.ready_clients), client_quota);
+        if self.intake.has_received() {
+            worker.refresh_clock();
+            self.notice_stall(worker);
+        }
         let requests = self.intake.dispatch(worker);
         let connections_flushed = worker.dirty_connections.len();
         worker.flush();
@@ -299,13 +303,8 @@ impl Connections {
         true
     }
 
-    fn poll(&mut self, worker: &mut Worker) {
-        self.events.extend(self.poller.poll());
-        let has_hang_ups = self.events.iter().any(|event| event.hung_up);
-        if !self.events.is_empty() {
-            // The cached time may be from before a stall.
-            worker.refresh_clock();
-        }
+    /// Tells the connections if a stall has ended. The worker's time must be later than the input that it is to handle.
+    fn notice_stall(&mut self, worker: &Worker) {
         let stalled_until = worker.parts.driver.shard.pauses().stalled_until;
         if self.resumed_at != stalled_until {
             self.resumed_at = stalled_until;
@@ -313,6 +312,15 @@ impl Connections {
                 connection.on_stall(Duration::ZERO);
             }
         }
+    }
+
+    fn poll(&mut self, worker: &mut Worker) {
+        self.events.extend(self.poller.poll());
+        let has_hang_ups = self.events.iter().any(|event| event.hung_up);
+        if !self.events.is_empty() {
+            worker.refresh_clock();
+        }
+        self.notice_stall(worker);
         for Readiness { token, readable, writable, hung_up } in self.events.drain(..) {
             // The kernel may still report events for a connection that has been removed.
             if token & LINK_TOKEN_BIT != 0 {

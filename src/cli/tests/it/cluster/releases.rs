@@ -19,8 +19,13 @@ use crate::harness::{NodeBuilder, TestNode, base64, copy_dir, eventually, list_f
 use crate::redis::RedisClient;
 
 /// The CRC-32C of each release's files. Never change an entry: users have such data, so fix the code that reads it.
-const CHECKSUMS: &[(&str, u32)] =
-    &[("0.1.0", 0xe6f54cc9), ("0.2.0", 0x5a24ce70), ("0.3.0", 0xb07c5bff), ("0.4.0", 0x38ff64c2)];
+const CHECKSUMS: &[(&str, u32)] = &[
+    ("0.1.0", 0xe6f54cc9),
+    ("0.2.0", 0x5a24ce70),
+    ("0.3.0", 0xb07c5bff),
+    ("0.4.0", 0x38ff64c2),
+    ("0.5.0", 0x58f15ac9),
+];
 
 /// The contents of `expected.json`.
 #[derive(Deserialize)]

@@ -3,7 +3,7 @@
 //!
 //! A history shows the first only if a read meets that state, and cannot tell whether a coordinator knew the time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_replication::causality::{Context, CounterFloor, KeyTtl, Removals, Version, VersionSet};
 use sloop_replication::ids::Lsn;
@@ -21,17 +21,27 @@ pub(super) struct Fields {
     /// For each sum, by key, actor and start, the versions that writes have removed: the counter of each one's dot, and
     /// the last dot of that write.
     removed: BTreeMap<(Key, ActorId, u64), Vec<(u64, Dot)>>,
+    /// The versions with removals that a replica has dropped in the `Hide` step of a collection round.
+    collected: BTreeSet<(Key, Dot)>,
 }
 
 impl Invariant for Fields {
     fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+        // A get can see the drop before it is durable.
+        if let Observation::Appended {
+            node, append: Append { key, mutation: Mutation::Merge { merged, .. }, .. }, ..
+        } = *observation
+            && let Some(before) = model.nodes[node].data.get(key)
+        {
+            self.record_collected(key, before, merged);
+        }
         match *observation {
             Observation::Appended { node, append, view, is_new: true } => {
                 let knows_time = view.clock.offset_ms.is_some() && view.clock.uncertainty.ahead_ms == 0;
                 self.appends.insert((node, append.key.clone(), append.lsn), knows_time);
             }
             Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => {
-                return check_context(model, call.key(), result);
+                return check_context(model, &self.collected, call.key(), result);
             }
             Observation::Restarted { node, .. } => self.appends.retain(|(other, ..), _| *other != node),
             Observation::Durable { node, append: Append { lsn, key, mutation: Mutation::Merge { merged, .. } } } => {
@@ -51,6 +61,15 @@ impl Invariant for Fields {
 }
 
 impl Fields {
+    /// Recognizes `Hide`, which drops all fields and values without a write.
+    fn record_collected(&mut self, key: &Key, before: &VersionSet, after: &VersionSet) {
+        let is_bare = |version: &Version| version.field().is_none() && version.value.is_none();
+        if after.as_slice().iter().all(is_bare) && after.history() == before.history() {
+            let dropped = before.as_slice().iter().filter(|version| version.removals().is_some());
+            self.collected.extend(dropped.map(|version| (key.clone(), version.dot)));
+        }
+    }
+
     fn record_removed(&mut self, key: &Key, before: &VersionSet, after: &VersionSet) {
         let Some(last) = created(before, after).next_back() else { return };
         let is_same_sum =
@@ -82,7 +101,10 @@ impl Fields {
 
 /// Checks that a context with counters has the floors of a replica that has seen the same writes. A coordinator that
 /// lacks them would otherwise drop them for good, which shows only if their sums have been extended meanwhile.
-fn check_context(model: &Model, key: &Key, result: &ReadResult) -> CheckResult {
+///
+/// A replica that took a write just before `Hide` keeps floors that the others drop, with the same history. Those whose
+/// sums are gone are not needed: after the fence, no node has a version of such a sum, so its actor cannot extend it.
+fn check_context(model: &Model, collected: &BTreeSet<(Key, Dot)>, key: &Key, result: &ReadResult) -> CheckResult {
     if result.siblings.iter().all(|sibling| sibling.count().is_none()) {
         return Ok(());
     }
@@ -90,9 +112,16 @@ fn check_context(model: &Model, key: &Key, result: &ReadResult) -> CheckResult {
     let carried = context.removals().map_or(&[][..], Removals::floors);
     let copies = model.nodes.iter().filter_map(|node| node.data.get(key));
     for versions in copies.filter(|versions| versions.history() == context.history()) {
-        for floor in Removals::stored_in(versions.as_slice()).floors() {
-            if !carried.iter().any(|other| (other.actor, other.start) == (floor.actor, floor.start) && other >= floor) {
-                return fail_on_key(key, format!("the context of a get lacks {floor:?}"));
+        for version in versions.as_slice() {
+            for floor in version.removals().map_or(&[][..], Removals::floors) {
+                let is_same_sum = |other: &CounterFloor| (other.actor, other.start) == (floor.actor, floor.start);
+                if carried.iter().any(|other| is_same_sum(other) && other >= floor) {
+                    continue;
+                }
+                let has_sum = versions.as_slice().iter().filter_map(Version::floor).any(|other| is_same_sum(&other));
+                if has_sum || !collected.contains(&(key.clone(), version.dot)) {
+                    return fail_on_key(key, format!("the context of a get lacks {floor:?}"));
+                }
             }
         }
     }

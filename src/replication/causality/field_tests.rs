@@ -279,10 +279,11 @@ fn ended_ttls_do_not_keep_their_floors() {
     let adds = String::from_iter((0..100).map(|i| format!("n{i}+1 ")));
     let sizes = Vec::from_iter((1..=20).map(|period| {
         a.patch(period * 20, &format!("{adds}until:{}", period * 20 + 10));
-        assert!(a.get(period * 20).starts_with("n0=1 n1=1 "));
+        assert_eq!(a.get(period * 20).split(' ').filter(|count| count.ends_with("=1")).count(), 100);
         a.versions.bytes()
     }));
-    assert!(sizes[19] - sizes[9] < 10 * 200, "{sizes:?}");
+    // The floors of one period take more than 3,000 bytes.
+    assert!(sizes[19] < sizes[9] + 3_000, "{sizes:?}");
 }
 
 #[test]

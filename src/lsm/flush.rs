@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering::{Relaxed, Release};
 
 use sloop_store::{Flush, FlushPart};
 
-use super::options::MIN_BLOB_BYTES;
 use super::writeback::Writeback;
 use super::{Lsm, LsmError, Tree, YIELD_ENTRIES};
 
@@ -84,9 +83,7 @@ impl Tree {
         let failed = |cause: lsm_tree::Error| self.error("cannot write to", cause.into());
         let mut writeback = Writeback::new(self);
         let written = self.start_ingestion().map_err(failed).and_then(|mut ingestion| {
-            let mut has_blobs = false;
             encode(&mut |key, value| {
-                has_blobs |= value.is_some_and(|value| value.len() >= MIN_BLOB_BYTES as usize);
                 match value {
                     Some(value) => ingestion.write(key, value).map_err(failed)?,
                     None => ingestion.write_tombstone(key).map_err(failed)?,
@@ -94,9 +91,6 @@ impl Tree {
                 writeback.on_entry(key.len() + value.map_or(0, <[u8]>::len));
                 Ok(())
             })?;
-            if has_blobs {
-                writeback.sync_blob_names().map_err(|cause| failed(cause.into()))?;
-            }
             ingestion.finish().map_err(failed)
         });
         self.update_filters();

@@ -255,13 +255,6 @@ impl CompactionFilter for WritebackFilter {
         }
         Ok(Verdict::Keep)
     }
-
-    fn finish(self: Box<Self>) {
-        // A filter cannot fail its merge at this point.
-        if let Some(Err(error)) = self.0.as_ref().map(Writeback::sync_blob_names) {
-            tracing::error!(%error, "cannot sync the directory of a tree's blob files");
-        }
-    }
 }
 
 /// Returns whether `dir` holds fjall's list of keyspaces.
@@ -295,9 +288,9 @@ pub(super) fn listed_keyspaces(dir: &Path, ids: &[u64]) -> Result<Vec<u64>, LsmE
 }
 
 /// Makes the newly opened database in `path` continue after all stored sequence numbers, or else old entries would
-/// shadow new ones. fjall ignores those in its list of keyspaces, and all of them if its journal is missing.
+/// shadow new ones. fjall ignores them if its journal is missing.
 pub(super) fn advance_seqno(database: &Database, path: &Path) -> Result<(), LsmError> {
-    let mut highest = open_alone(&path.join("keyspaces").join(META_KEYSPACE))?.get_highest_seqno();
+    let mut highest = None;
     for name in database.list_keyspace_names() {
         let data =
             database.keyspace(&name, || tree_options(path)).map_err(|cause| error("cannot open", path, cause))?;

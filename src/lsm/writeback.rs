@@ -5,13 +5,12 @@
 //! each sync, so it cannot get ahead of a slow disk, as it would if another thread did the syncs.
 
 use std::fs::{self, File};
-use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::{Activity, Tree, files};
+use super::{Activity, Tree};
 
 /// Number of unsynced bytes at which a file is synced.
 pub(super) const SYNC_BYTES: u64 = 1024 * 1024;
@@ -54,13 +53,6 @@ impl Writeback {
             self.unchecked_bytes = 0;
             self.sync_grown_files();
         }
-    }
-
-    /// Makes the names of new blob files durable, which lsm-tree omits. Call this after the last entry, and before the
-    /// manifest refers to them.
-    pub(super) fn sync_blob_names(&self) -> io::Result<()> {
-        let [_, (blobs, _)] = &self.dirs;
-        files::sync(blobs)
     }
 
     fn sync_grown_files(&mut self) {

@@ -166,6 +166,10 @@ pub const MAX_SCANS_IN_FLIGHT: usize = 64;
 /// other such values only once (`state/rpc/offers.rs`).
 pub const MIN_LARGE_SET_BYTES: usize = 32 * 1024;
 
+/// Number of unchanged bytes from which a register is sent and logged as a [splice](crate::causality::Splice). Smaller
+/// ones are not worth the second round trip to a replica that is behind, or the read during crash recovery.
+pub const MIN_SPLICED_BYTES: usize = 1024;
+
 /// Size in bytes at which a page ends. Sending it takes a few milliseconds on a slow network.
 pub const PAGE_BYTES: usize = 256 * 1024;
 

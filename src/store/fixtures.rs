@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_replication::causality::entries::EncodedEntries;
-use sloop_replication::causality::{AcceptorRecord, Ballot, Floor, Operation, Supersedes, VersionSet, Write};
+use sloop_replication::causality::{
+    AcceptorRecord, Ballot, Floor, Operation, Register, Splice, Supersedes, VersionSet, Write,
+};
 use sloop_replication::ids::{LogId, Lsn};
 use sloop_replication::io::ingest::IngestBuilder;
 use sloop_replication::io::{Append, Mutation};
@@ -79,6 +81,20 @@ pub fn with_value(value: &[u8]) -> Arc<VersionSet> {
 /// Returns the mutation that a shard appends when `incoming` changes a key's versions from `before` to `merged`.
 pub fn merge(name: &str, before: Option<&VersionSet>, incoming: Arc<VersionSet>, merged: Arc<VersionSet>) -> Mutation {
     Mutation::merge(&key(name), before, incoming, merged)
+}
+
+/// Returns a register with this value.
+pub fn register(counter: u64, value: &'static str) -> Arc<VersionSet> {
+    Arc::new(Register::default().into_versions(counter, Value::new(value).ok(), WallTime(9), None))
+}
+
+/// Returns the mutation that replaces the register `base` with `next`, as a splice.
+pub fn spliced(name: &str, base: &VersionSet, next: &Arc<VersionSet>) -> Mutation {
+    let mut mutation = merge(name, Some(base), next.clone(), next.clone());
+    if let Mutation::Merge { splice, .. } = &mut mutation {
+        *splice = Some(Arc::new(Splice::between(base, next, 1).unwrap()));
+    }
+    mutation
 }
 
 /// Returns the key and its versions after the record.

@@ -35,6 +35,7 @@ mod fields;
 mod restore;
 mod siblings;
 mod register;
+mod splice;
 mod context;
 #[cfg(any(test, feature = "test-util"))]
 pub mod naive;
@@ -58,6 +59,7 @@ pub use history::{CausalHistory, DotRange, ReplacedRetry};
 pub use key_ttl::{KeyTtl, RemovedTtl};
 pub use register::{AcceptorRecord, Ballot, Floor, OperationResult, Register, Verdict};
 pub use removals::{Removals, Replaced, WriteEnvironment};
+pub use splice::Splice;
 pub(crate) use sums::SumId;
 pub use sums::{CounterFloor, Sum};
 pub use version::{Marker, Operation, OperationHash, Version, VersionExtras};

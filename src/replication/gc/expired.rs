@@ -40,7 +40,14 @@ pub(super) fn drop_values_of(state: &mut ShardState, key: &Key, versions: &Versi
 /// Replaces a key's newest versions with a part of them, and returns the LSN that makes this durable.
 pub(super) fn overwrite(state: &mut ShardState, key: &Key, rest: &Arc<VersionSet>, leaf_delta: LeafDelta) -> Lsn {
     let (merged, incoming) = (Arc::clone(rest), Arc::clone(rest));
-    let mutation = Mutation::Merge { merged, incoming, replaced: Default::default(), leaf_delta, is_transfer: false };
+    let mutation = Mutation::Merge {
+        merged,
+        incoming,
+        splice: None,
+        replaced: Default::default(),
+        leaf_delta,
+        is_transfer: false,
+    };
     state.append_versions(key.clone(), Some(Arc::clone(rest)), mutation)
 }
 

@@ -20,7 +20,7 @@ use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
-use super::causality::{AcceptorRecord, Replacement, VersionSet};
+use super::causality::{AcceptorRecord, Replacement, Splice, VersionSet};
 use super::merkle::{LeafDelta, LeafSet};
 use super::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
 use super::ring::{ChangeStep, CoreLags, View};
@@ -230,6 +230,8 @@ pub enum Mutation {
         /// The versions that were merged in, which is what the WAL stores. This is the same `Arc` as `merged` if the
         /// merge result equals the incoming versions.
         incoming: Arc<VersionSet>,
+        /// Builds the value of an incoming register from the previous one. The WAL stores it in place of the value.
+        splice: Option<Arc<Splice>>,
         /// The operations that the merge replaced, for the store. The WAL omits them, since they follow from
         /// `incoming`.
         replaced: SmallVec<[Replacement; 1]>,
@@ -376,6 +378,7 @@ impl Mutation {
             leaf_delta: LeafDelta::between(key, before, Some(&merged)),
             merged,
             incoming,
+            splice: None,
             replaced,
             is_transfer: false,
         }
@@ -430,6 +433,15 @@ impl Append {
     /// earlier records.
     pub fn needs_earlier_records(&self) -> bool {
         matches!(&self.mutation, Mutation::Merge { merged, incoming, .. } if !Arc::ptr_eq(merged, incoming))
+    }
+
+    /// Returns the splice that the record stores in place of its value.
+    #[inline]
+    pub fn splice(&self) -> Option<&Splice> {
+        match &self.mutation {
+            Mutation::Merge { splice, .. } => splice.as_deref(),
+            _ => None,
+        }
     }
 
     /// Returns the versions that readers see once this record is durable, or `None` if it is not a merge.

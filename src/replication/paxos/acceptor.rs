@@ -1,6 +1,10 @@
 //! The acceptor: votes for the prepares and accepts of other nodes.
 
-use crate::causality::VersionSet;
+use std::sync::Arc;
+
+use sloop_wire::types::Key;
+
+use crate::causality::{Splice, VersionSet};
 use crate::io::Cached;
 use crate::io::store::LocalStore;
 use crate::peer::{PeerResponse, Rejection, Vote, VoteKind};
@@ -53,18 +57,39 @@ fn vote(state: &mut ShardState, reply_to: ReplyTo, request: Vote, mut newest: Ke
             let register = newest.clone().filter(|newest| Some(newest.digest()) != known);
             PeerResponse::Promise { register, time_upper_bound: state.time_upper_bound() }
         }
-        VoteKind::Accept { register, .. } => {
-            state.offers.on_merge(&key, &register);
-            if let Some(refusal) = newest.as_deref().and_then(|stored| refusal(stored, &register)) {
-                state.respond(reply_to.requester, refusal);
-                return newest;
-            }
-            newest = state.merge(&key, &register.with_voter(state.view.me), newest).0;
+        VoteKind::Accept { register, splice, .. } => {
+            let register = match proposal(state, &key, newest.as_deref(), register, splice.as_deref()) {
+                Ok(register) => register.with_voter(state.view.me),
+                Err(refusal) => {
+                    state.respond(reply_to.requester, refusal);
+                    return newest;
+                }
+            };
+            newest = state.merge_vote(&key, &register, splice, newest).0;
             PeerResponse::Stored
         }
     };
     state.respond_once_durable(reply_to, response, promise_lsn.max(state.lsn_of(&key)));
     newest
+}
+
+/// Returns the whole register of an accept, or the response that refuses it.
+fn proposal(
+    state: &mut ShardState,
+    key: &Key,
+    stored: Option<&VersionSet>,
+    register: Arc<VersionSet>,
+    splice: Option<&Splice>,
+) -> Result<Arc<VersionSet>, PeerResponse> {
+    let refusal = stored.and_then(|stored| refusal(stored, &register));
+    let whole = match splice {
+        Some(splice) => stored.and_then(|stored| splice.apply(stored, &register)).map(Arc::new),
+        None => Some(register),
+    };
+    if let Some(whole) = &whole {
+        state.offers.on_merge(key, whole);
+    }
+    refusal.map_or(whole.ok_or(PeerResponse::Rejected(Rejection::NoBase)), Err)
 }
 
 /// Returns the response to an accept if a merge would not keep its `proposal`.

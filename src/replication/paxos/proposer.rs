@@ -24,10 +24,10 @@ use smallvec::SmallVec;
 use super::register::Batch;
 use super::router::{Pending, Router};
 use super::tracker::QuorumTracker;
-use crate::causality::Ballot;
+use crate::causality::{Ballot, Splice};
 use crate::collections::table::Table;
 use crate::collections::timers::Timers;
-use crate::ids::Lsn;
+use crate::ids::{ClusterVersion, Lsn};
 use crate::io::Cached;
 use crate::io::store::LocalStore;
 use crate::limits::MIN_BALLOT_DELAY;
@@ -72,6 +72,8 @@ struct ActiveKey {
     /// When that value expires.
     expires_at: Option<WallTime>,
     wake_at: Instant,
+    /// The acceptors that have refused the splice of a finished round, and get the next proposal whole.
+    behind: Vec<NodeId>,
 }
 
 #[derive(Debug)]
@@ -235,6 +237,16 @@ impl Proposer {
         if self.reveals_rollback(state, key, round, &response) {
             return state.on_rollback();
         }
+        if response == Ok(PeerResponse::Rejected(Rejection::NoBase))
+            && let Some(active) = self.keys.get_mut(key)
+        {
+            match &mut active.round {
+                Some(Round { id, phase: Phase::Voting(tracker), .. }) if *id == round => {
+                    return tracker.ask_again(state, from);
+                }
+                _ => active.behind.push(from),
+            }
+        }
         // The acceptor has got the key's next proposal first.
         let is_overtaken = matches!(response, Ok(PeerResponse::Outbid(ballot))
             if state.ballots.current(state.ring.partition(key)) == Some(ballot));
@@ -345,7 +357,7 @@ impl Proposer {
 
 impl ActiveKey {
     fn new(key: Key, partition: Partition) -> ActiveKey {
-        let (queue, waiters, wake_at) = Default::default();
+        let (queue, waiters, wake_at, behind) = Default::default();
         ActiveKey {
             key,
             partition,
@@ -356,6 +368,7 @@ impl ActiveKey {
             waiters,
             expires_at: None,
             wake_at,
+            behind,
         }
     }
 
@@ -491,7 +504,7 @@ impl ActiveKey {
         cx.state.stats.paxos_prepares += 1;
         let kind = VoteKind::Prepare { known: newest.as_ref().map(|newest| newest.digest()) };
         let lsn = cx.state.promise_to(self.partition, ballot).expect("the ballot is current");
-        self.request_votes(cx, ballot, kind, lsn);
+        self.request_votes(cx, ballot, kind, None, lsn);
     }
 
     fn accept(
@@ -508,16 +521,26 @@ impl ActiveKey {
         let counter = cx.state.ballots.next_counter(cx.state.now.instant);
         let register = batch.into_register(ballot, counter).with_parent(parent);
         let register = Arc::new(register).with_voter(cx.state.view.me);
-        let (newest, lsn) = cx.state.merge(&self.key, &register, newest);
-        self.request_votes(cx, ballot, VoteKind::Accept { register, fits_reserve }, lsn);
+        let base = newest.as_deref().filter(|_| cx.state.view.version >= ClusterVersion::FIFTH);
+        let splice = base.and_then(|base| Splice::between(base, &register, cx.state.min_spliced_bytes)).map(Arc::new);
+        let (newest, lsn) = cx.state.merge_vote(&self.key, &register, splice.clone(), newest);
+        self.request_votes(cx, ballot, VoteKind::Accept { register, splice: None, fits_reserve }, splice, lsn);
+        self.behind.clear();
         newest
     }
 
     /// Asks for votes. The local one counts once the WAL is durable up to `lsn`.
-    fn request_votes(&mut self, cx: &mut Context, ballot: Ballot, kind: VoteKind, lsn: Lsn) {
+    fn request_votes(
+        &mut self,
+        cx: &mut Context,
+        ballot: Ballot,
+        kind: VoteKind,
+        splice: Option<Arc<Splice>>,
+        lsn: Lsn,
+    ) {
         let Some(round) = &mut self.round else { return };
         let (id, request) = (round.id, Vote { key: self.key.clone(), ballot, kind });
-        let tracker = QuorumTracker::start(cx.state, id, self.partition, request);
+        let tracker = QuorumTracker::start(cx.state, (id, self.partition), request, splice, &self.behind);
         let timer_delay = tracker.timer_delay(cx.state);
         round.phase = Phase::Voting(tracker);
         self.set_timer(cx, timer_delay);

@@ -13,7 +13,7 @@ use sloop_wire::request::request_bytes;
 use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{ActorId, Key, NodeId, WallTime};
 
-use super::causality::{AcceptorRecord, Ballot, CausalHistory, OperationHash, Replacement, VersionSet};
+use super::causality::{AcceptorRecord, Ballot, CausalHistory, OperationHash, Replacement, Splice, VersionSet};
 use super::limits::MIN_LARGE_SET_BYTES;
 use super::merkle::{LEAVES_PER_TREE, LeafSet, RegisterLeaves};
 use crate::causality::entries::EncodedEntries;
@@ -132,8 +132,10 @@ pub enum VoteKind {
     },
     /// Merge a register and fsync it. Answered by [`PeerResponse::Stored`].
     Accept {
-        /// The proposal.
+        /// The proposal. With a splice, its value is empty.
         register: Arc<VersionSet>,
+        /// Builds the value from the acceptor's register, or else is refused with [`Rejection::NoBase`].
+        splice: Option<Arc<Splice>>,
         /// Whether even a full disk accepts it: only its ballot is new, which reads depend on, or it frees space.
         fits_reserve: bool,
     },
@@ -151,6 +153,29 @@ impl Vote {
             VoteKind::Prepare { .. } => None,
             VoteKind::Accept { register, .. } => Some(register),
         }
+    }
+
+    /// Returns the splice of an accept.
+    pub fn splice(&self) -> Option<&Arc<Splice>> {
+        match &self.kind {
+            VoteKind::Prepare { .. } => None,
+            VoteKind::Accept { splice, .. } => splice.as_ref(),
+        }
+    }
+
+    /// Returns the size of the whole proposal, even if it is spliced. A splice thus takes the same connection as its
+    /// base, and does not overtake it.
+    pub(crate) fn bytes(&self) -> usize {
+        self.register().map_or(0, |register| register.bytes()) + self.splice().map_or(0, |splice| splice.value_bytes())
+    }
+
+    /// Returns this accept with a splice in place of its value.
+    pub(crate) fn spliced(&self, with: Arc<Splice>) -> Vote {
+        let mut vote = self.clone();
+        if let VoteKind::Accept { register, splice, .. } = &mut vote.kind {
+            (*register, *splice) = (Arc::new(register.with_empty_values()), Some(with));
+        }
+        vote
     }
 }
 
@@ -495,7 +520,7 @@ impl PeerRequest {
             PeerRequest::Fetch(_) => true,
             PeerRequest::Merge(merge) => !merge.versions.is_large(),
             PeerRequest::Forward(_) | PeerRequest::QuorumRead(_) | PeerRequest::Recover(_) => false,
-            PeerRequest::Vote(vote) => vote.register().is_none_or(|register| !register.is_large()),
+            PeerRequest::Vote(vote) => vote.bytes() < MIN_LARGE_SET_BYTES,
             PeerRequest::Ping(_) | PeerRequest::Confirm(_) => true,
             PeerRequest::Gather(_) => false,
             PeerRequest::Offer(_) | PeerRequest::Sending(_) | PeerRequest::List(_) => false,
@@ -527,7 +552,7 @@ impl PeerRequest {
         match self {
             PeerRequest::Merge(merge) => merge.versions.with_values().next().is_none(),
             PeerRequest::Forward(request) => request.may_shrink(),
-            PeerRequest::Vote(Vote { kind: VoteKind::Accept { register, fits_reserve }, .. }) => {
+            PeerRequest::Vote(Vote { kind: VoteKind::Accept { register, fits_reserve, .. }, .. }) => {
                 *fits_reserve || register.with_values().next().is_none()
             }
             _ => false,
@@ -610,6 +635,8 @@ pub enum Rejection {
     /// The peer cannot confirm a quorum read, which therefore needs other replicas or the proposer. In response to an
     /// accept, it means that the proposal is a [fork](VersionSet::is_fork_of) of the peer's register.
     Unconfirmed,
+    /// The peer lacks the register that a splice builds on, and needs the whole proposal.
+    NoBase,
     /// The peer is shutting down.
     ShuttingDown,
     /// The request timed out on the peer, which may still apply it.
@@ -650,7 +677,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
             GcStep::Drain | GcStep::Fence | GcStep::Hide(_) | GcStep::Purge(_) | GcStep::Close(_) => 0,
         },
         PeerRequest::Fetch(_) | PeerRequest::Compare(_) => 0,
-        PeerRequest::Vote(vote) => vote.register().map_or(0, |register| register.bytes()),
+        PeerRequest::Vote(vote) => vote.bytes(),
         PeerRequest::Sending(_) | PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => 0,
         PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } | PeerRequest::Gather(_) => 0,
     };

@@ -77,6 +77,8 @@ pub struct ShardConfig {
     pub tombstone_grace: Duration,
     /// The number of floors from which a key is swept.
     pub min_swept_floors: usize,
+    /// The number of unchanged bytes from which a register is spliced.
+    pub min_spliced_bytes: usize,
     /// The time from the last [`Effect::SaveClock`](crate::io::Effect::SaveClock) that reached the disk.
     pub saved_clock: Option<WallTime>,
     /// Runs the programs that this shard proposes. Without one, they are rejected.
@@ -110,6 +112,7 @@ impl ShardConfig {
             avoids_slow_nodes: true,
             tombstone_grace: limits::TOMBSTONE_GRACE,
             min_swept_floors: limits::MIN_SWEPT_FLOORS,
+            min_spliced_bytes: limits::MIN_SPLICED_BYTES,
             saved_clock: None,
             interpreter: None,
         }

@@ -17,7 +17,7 @@ use super::continuations::{KeyTask, LoadPurpose, Requester, RpcPurpose};
 use crate::causality::dedup::DedupTable;
 use crate::causality::deletion::Deletion;
 use crate::causality::entries::EncodedEntry;
-use crate::causality::{Operation, Replacement, Version, VersionSet};
+use crate::causality::{Operation, Replacement, Splice, Version, VersionSet};
 use crate::collections::table::Table;
 use crate::ids::{LoadId, Lsn};
 use crate::io::ingest::{Ingest, Run};
@@ -246,7 +246,18 @@ impl ShardState {
     /// the LSN that makes them durable.
     #[inline]
     pub(crate) fn merge(&mut self, key: &Key, incoming: &Arc<VersionSet>, newest: KeyVersions) -> (KeyVersions, Lsn) {
-        self.merge_as(key, incoming, newest, false)
+        self.merge_as(key, incoming, None, newest, false)
+    }
+
+    /// Like [`ShardState::merge`], for a proposal. The WAL stores `splice`, which builds its value from `newest`.
+    pub(crate) fn merge_vote(
+        &mut self,
+        key: &Key,
+        proposal: &Arc<VersionSet>,
+        splice: Option<Arc<Splice>>,
+        newest: KeyVersions,
+    ) -> (KeyVersions, Lsn) {
+        self.merge_as(key, proposal, splice, newest, false)
     }
 
     /// Like [`ShardState::merge`], for versions that were pulled from another replica.
@@ -257,13 +268,14 @@ impl ShardState {
         newest: KeyVersions,
     ) -> (KeyVersions, Lsn) {
         let is_first_copy = newest.is_none() && self.is_gaining(self.ring.partition(key));
-        self.merge_as(key, pulled, newest, is_first_copy)
+        self.merge_as(key, pulled, None, newest, is_first_copy)
     }
 
     fn merge_as(
         &mut self,
         key: &Key,
         incoming: &Arc<VersionSet>,
+        splice: Option<Arc<Splice>>,
         newest: KeyVersions,
         is_first_copy: bool,
     ) -> (KeyVersions, Lsn) {
@@ -306,7 +318,9 @@ impl ShardState {
         // `Append::needs_earlier_records` compares the pointers, so any other result needs its own `Arc`.
         let merged = if is_self_contained { Arc::clone(&incoming) } else { Arc::new(Arc::unwrap_or_clone(merged)) };
         let is_transfer = is_first_copy || is_known;
-        let mutation = Mutation::Merge { merged: Arc::clone(&merged), incoming, replaced, leaf_delta, is_transfer };
+        let splice = splice.filter(|_| is_self_contained);
+        let mutation =
+            Mutation::Merge { merged: Arc::clone(&merged), incoming, splice, replaced, leaf_delta, is_transfer };
         let lsn = self.append_versions(key.clone(), Some(Arc::clone(&merged)), mutation);
         (Some(merged), lsn)
     }

@@ -92,6 +92,7 @@ pub(crate) struct ShardState {
     pub(crate) quorums: Quorums,
     /// Minimum lifetime of a tombstone, and of a removed counter.
     pub(crate) tombstone_grace: Duration,
+    pub(crate) min_spliced_bytes: usize,
     /// Whether a WAL write has failed, after which this shard rejects writes.
     pub(crate) wal_failed: bool,
     /// Whether this node is known to have been rolled back. It no longer votes, and is about to exit.
@@ -182,6 +183,7 @@ impl ShardState {
             has_distant_members: !view.max_rtt().is_zero(),
             view,
             tombstone_grace: config.tombstone_grace,
+            min_spliced_bytes: config.min_spliced_bytes,
             wal_failed: false,
             is_rolled_back: false,
             is_saturated: false,

@@ -206,6 +206,7 @@ impl Node {
                 avoids_slow_nodes: config.avoids_slow_nodes,
                 tombstone_grace: config.tombstone_grace,
                 min_swept_floors: sloop_replication::limits::MIN_SWEPT_FLOORS,
+                min_spliced_bytes: sloop_replication::limits::MIN_SPLICED_BYTES,
                 saved_clock: metadata.clock,
             };
             let mut engine =

@@ -41,7 +41,7 @@ impl CommitKeys {
         let mut keys = Vec::new();
         match record.raw.decode() {
             _ if record.raw.is_transfer() => {}
-            Ok(Record::Versions { key, .. }) => put_key(&mut keys, key.as_bytes()),
+            Ok(Record::Versions { key, .. } | Record::Spliced { key, .. }) => put_key(&mut keys, key.as_bytes()),
             Ok(Record::Drop { key, leaf_delta }) if may_be_expiry(leaf_delta) => put_key(&mut keys, key.as_bytes()),
             Ok(Record::Ingest { entries, .. }) => {
                 entries.iter().for_each(|(key, _)| put_key(&mut keys, key.as_bytes()))

@@ -178,7 +178,7 @@ pub struct Engine {
     flushed_lsn: Lsn,
     /// The LSN of the latest checkpoint. Flushes start as soon as possible until `flushed_lsn` reaches it.
     checkpoint_lsn: Lsn,
-    /// Bytes of WAL written since the memtable was last frozen for a flush.
+    /// Bytes of WAL written since the memtable was last frozen for a flush. A splice counts as its whole value.
     log_bytes: u64,
     /// Bytes of WAL that the frozen flush covers.
     log_bytes_frozen: u64,
@@ -326,6 +326,8 @@ impl Engine {
         for group in appends.chunks(MAX_PREFETCH) {
             self.memtable.prefetch(group.iter().map(|append| &append.key));
             for append in group {
+                // Crash recovery builds the whole value again.
+                self.log_bytes += append.splice().map_or(0, |splice| splice.kept_bytes() as u64);
                 self.apply(append);
             }
         }

@@ -110,7 +110,7 @@ impl ReplayBatch {
                     let lsn = record.raw.lsn;
                     last = Some(lsn);
                     if !is_in_its_tree(&record, &ahead, |decoded| map.tree_of(decoded.partition(ring))) {
-                        bytes += (RECORD_OVERHEAD_BYTES * record.raw.keys() + record.raw.bytes()) as u64;
+                        bytes += (RECORD_OVERHEAD_BYTES * record.raw.keys() + record.raw.expanded_bytes()) as u64;
                         batch.push(record);
                     }
                     // A dedup block is named after its first record. If a batch spanned a tree's position, it could

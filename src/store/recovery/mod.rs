@@ -66,7 +66,7 @@ pub struct RecoveryConfig {
 
 /// Merges replayed records into one flush, which also closes the WALs of all boots before `start`.
 ///
-/// `read_versions` reads a key from the LSM tree, and is only called if the key's first record is a delta.
+/// `read_versions` reads a key from the LSM tree, and is only called if the key's first record is a delta or splice.
 /// `read_merkle_tree` reads the tree to which a partition's leaf deltas are applied. Partitions with corrupt keys are
 /// added to `corrupt`; their Merkle trees are not updated.
 ///
@@ -80,7 +80,7 @@ pub fn recover(
     read_versions: impl FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
     read_merkle_tree: impl FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
 ) -> Result<Flush, RecoveryError> {
-    let bytes: usize = replay.logs.values().flatten().map(|logged| logged.raw.bytes()).sum();
+    let bytes: usize = replay.logs.values().flatten().map(|logged| logged.raw.expanded_bytes()).sum();
     let memtable = Memtable::new(ring, bytes as u64, seed);
     let mut recovery = Recovery {
         read_versions,
@@ -137,6 +137,18 @@ where
                 self.memtable.update_values_entry(&key, leaf_delta, Some(&versions), self.min_large_set_bytes);
                 self.memtable.put(&key, Some(&Arc::new(versions)));
             }
+            Record::Spliced { key, register, splice, leaf_delta } => {
+                let base = self.versions_of(&key)?;
+                let record = match base.as_ref().and_then(|base| splice.apply(base, &register)) {
+                    Some(versions) => Record::Versions { key, versions, is_full_state: true, leaf_delta },
+                    None => {
+                        self.on_lost_base(log, &key)?;
+                        // Whatever is stored has been overwritten, and must not be served.
+                        Record::Drop { leaf_delta: LeafDelta::between(&key, base.as_deref(), None), key }
+                    }
+                };
+                self.apply(log, lsn, record)?;
+            }
             Record::Ingest { entries, .. } => {
                 for (key, versions) in entries {
                     let leaf_delta = LeafDelta::between(&key, None, Some(&versions));
@@ -168,25 +180,36 @@ where
         incoming: &VersionSet,
         leaf_delta: LeafDelta,
     ) -> Result<(VersionSet, SmallVec<[Replacement; 1]>), RecoveryError> {
-        let before = match self.memtable.get(key) {
-            Cached::Hit(versions) => versions,
-            Cached::Miss => match (self.read_versions)(key) {
-                Err(unreadable) if unreadable.is_corrupt => {
-                    self.on_corruption(self.ring.partition(key));
-                    None
-                }
-                before => before?,
-            },
-        };
+        let before = self.versions_of(key)?;
         let merged = before.as_ref().map_or_else(|| incoming.clone(), |before| before.join(incoming));
         if LeafDelta::between(key, before.as_deref(), Some(&merged)) != leaf_delta {
-            if !self.corrupt.corruption_detected {
-                return Err(RecoveryError::Lost { log, key: key.clone() });
-            }
-            self.on_corruption(self.ring.partition(key));
+            self.on_lost_base(log, key)?;
         }
         let replaced = merged.replacements(incoming, before.as_deref());
         Ok((merged, replaced))
+    }
+
+    /// Returns the key's versions after the records so far, or `None` if it has none or they are corrupt.
+    fn versions_of(&mut self, key: &Key) -> Result<Option<Arc<VersionSet>>, Unreadable> {
+        match self.memtable.get(key) {
+            Cached::Hit(versions) => Ok(versions),
+            Cached::Miss => match (self.read_versions)(key) {
+                Err(unreadable) if unreadable.is_corrupt => {
+                    self.on_corruption(self.ring.partition(key));
+                    Ok(None)
+                }
+                versions => versions,
+            },
+        }
+    }
+
+    /// Handles a record that builds on versions that the key does not have. Only corruption can explain that.
+    fn on_lost_base(&mut self, log: LogId, key: &Key) -> Result<(), RecoveryError> {
+        if !self.corrupt.corruption_detected {
+            return Err(RecoveryError::Lost { log, key: key.clone() });
+        }
+        self.on_corruption(self.ring.partition(key));
+        Ok(())
     }
 
     fn on_corruption(&mut self, partition: Partition) {
@@ -218,7 +241,8 @@ mod tests {
 
     use super::*;
     use crate::fixtures::{
-        TestShard, acceptor, entries, entries_under, key, log_id, merge, recovery_config, ring, versions_of,
+        TestShard, acceptor, entries, entries_under, key, log_id, merge, recovery_config, register, ring, spliced,
+        versions_of,
     };
     use crate::keyspace::PartitionKey;
     use crate::memtable::flush::StoredVersions;
@@ -289,6 +313,29 @@ mod tests {
         let merged = Arc::new(stored.join(&incoming));
         let record = shard.append("a", merge("a", Some(&stored), incoming, merged.clone()));
         assert_eq!(recover_key(&[&record], Some(&stored)), Ok((Some(merged), 1)));
+    }
+
+    #[test]
+    fn splices_build_on_the_stored_value_and_on_each_other() {
+        let mut shard = TestShard::new();
+        let [stored, second, third] = [register(1, "abcd"), register(2, "abcde"), register(3, "xbcde")];
+        let records = [spliced("a", &stored, &second), spliced("a", &second, &third)].map(|it| shard.append("a", it));
+        assert_eq!(recover_key(&records.each_ref(), Some(&stored)), Ok((Some(third), 1)));
+    }
+
+    #[test]
+    fn splice_without_its_base_never_leaves_an_older_value() {
+        let record = TestShard::new().append("a", spliced("a", &register(2, "abcd"), &register(3, "abcde")));
+        let older = register(1, "abcd");
+        let lost = RecoveryError::Lost { log: log_id(1), key: key("a") };
+        assert_eq!(recover_key(&[&record], Some(&older)), Err(lost));
+
+        let mut corrupt = CorruptPartitions { corruption_detected: true, ..CorruptPartitions::default() };
+        let read = |_: &Key| Ok(Some(older.clone()));
+        let flush = recover(&replay_of(&[&record]), recovery_config(), 2, &mut corrupt, read, |_| Ok(None)).unwrap();
+        let partition = ring().partition(&key("a"));
+        assert_eq!(flush.versions_of(partition), [UnflushedKey { key: key("a"), versions: None }]);
+        assert_eq!(corrupt.partitions, [partition].into());
     }
 
     #[test]

@@ -15,11 +15,12 @@
 //! kind 7, replaced:     key length u16, key, replacements                these operations on the key were replaced
 //! kind 8, ingest:       key length u16, first key, entries               adds keys of one partition that were absent
 //! kind 9, acceptor:     partition u16, acceptor record                   replaces the partition's promise and floor
+//! kind 10, splice:      as kind 2 with an empty value, splice            replaces a register, and edits its value
 //!
 //! leaf delta:           digest u64, contents u4, length u4, bytes,       the change to the partition's Merkle tree
 //!                       [queued at varint]                               and to its garbage collection queues
 //! ```
-//! Integers are little-endian. Versions, entries, replacements and acceptor records are encoded as on the network.
+//! Integers are little-endian. Versions, splices, entries and the other parts are encoded as on the network.
 //! `counted` is 1 if the hint counted towards W. Kinds 2, 3 and 6 add 128 if the key only moves between nodes.
 //!
 //! In a leaf delta, `contents` describes the key before (2 bits) and after (the next 2 bits): 0 absent, 1 a value that
@@ -34,7 +35,7 @@
 use bytes::{Buf, BufMut, Bytes};
 use sloop_replication::causality::encoding;
 use sloop_replication::causality::entries::{EncodedEntry, get_entries, put_entries};
-use sloop_replication::causality::{AcceptorRecord, Replacement, VersionSet};
+use sloop_replication::causality::{AcceptorRecord, Replacement, Splice, VersionSet};
 use sloop_replication::ids::{LogId, Lsn};
 use sloop_replication::io::{Append, Hint, Mutation};
 use sloop_replication::merkle::{KeyContent, LeafDelta};
@@ -61,6 +62,7 @@ pub(crate) const DROP: u8 = 6;
 const REPLACED: u8 = 7;
 const INGEST: u8 = 8;
 const ACCEPTOR: u8 = 9;
+const SPLICE: u8 = 10;
 
 /// The flag in a record's kind that keeps it out of the change log.
 const TRANSFER: u8 = 128;
@@ -76,6 +78,17 @@ pub enum Record {
         versions: VersionSet,
         /// Whether `versions` is the key's full state, rather than a delta to merge into it.
         is_full_state: bool,
+        /// The change to the partition's Merkle tree.
+        leaf_delta: LeafDelta,
+    },
+    /// A new register, whose value builds on that of the previous one.
+    Spliced {
+        /// The key.
+        key: Key,
+        /// The register, with an empty value.
+        register: VersionSet,
+        /// Builds the value.
+        splice: Splice,
         /// The change to the partition's Merkle tree.
         leaf_delta: LeafDelta,
     },
@@ -123,6 +136,7 @@ impl Record {
     pub fn partition(&self, ring: Ring) -> Partition {
         match self {
             Record::Versions { key, .. }
+            | Record::Spliced { key, .. }
             | Record::Ingest { key, .. }
             | Record::Drop { key, .. }
             | Record::Replaced { key, .. }
@@ -204,6 +218,16 @@ impl RawRecord {
         RECORD_HEADER_BYTES + self.payload.len()
     }
 
+    /// Returns the size of the record together with the bytes that it takes from a previous value.
+    pub fn expanded_bytes(&self) -> usize {
+        if self.kind & !TRANSFER == SPLICE
+            && let Ok(Record::Spliced { splice, .. }) = self.decode()
+        {
+            return self.bytes() + splice.kept_bytes();
+        }
+        self.bytes()
+    }
+
     /// Returns whether the record only moves its key between nodes.
     pub fn is_transfer(&self) -> bool {
         self.kind & TRANSFER != 0
@@ -234,6 +258,10 @@ impl RawRecord {
         let key = Key::new(reader.bytes16("key", MAX_KEY_BYTES)?)?;
         let record = match self.kind & !TRANSFER {
             kind @ (FULL_STATE | DELTA) => get_versions_record(&mut reader, key, kind == FULL_STATE)?,
+            SPLICE => {
+                let (leaf_delta, register) = (get_leaf_delta(&mut reader)?, encoding::get_versions(&mut reader)?);
+                Record::Spliced { key, register, splice: Splice::get(&mut reader)?, leaf_delta }
+            }
             HINT => {
                 let target = NodeId(reader.u64("target")?);
                 Record::Hint { key, hint: Hint { target, counted: reader.flag("counted")? } }
@@ -328,6 +356,11 @@ pub fn put_append(out: &mut Vec<u8>, salt: SegmentSalt, append: &Append) {
             _ => put_bytes16(out, append.key.as_bytes()),
         }
         match &append.mutation {
+            Mutation::Merge { incoming, splice: Some(splice), leaf_delta, .. } => {
+                put_leaf_delta(out, *leaf_delta);
+                encoding::put_versions(out, &incoming.with_empty_values());
+                splice.put(out);
+            }
             Mutation::Merge { incoming, leaf_delta, .. } => {
                 put_leaf_delta(out, *leaf_delta);
                 encoding::put_versions(out, incoming);
@@ -347,6 +380,7 @@ pub fn put_append(out: &mut Vec<u8>, salt: SegmentSalt, append: &Append) {
 
 fn kind(append: &Append) -> u8 {
     match append.mutation {
+        Mutation::Merge { splice: Some(_), .. } => SPLICE,
         Mutation::Merge { .. } if append.needs_earlier_records() => DELTA,
         Mutation::Merge { .. } => FULL_STATE,
         Mutation::Ingest(_) => INGEST,
@@ -424,6 +458,15 @@ mod tests {
         let raw = RawRecord::read(&encoded(&append), 0, SALT).unwrap();
         assert_eq!((raw.kind, raw.is_transfer()), (134, true));
         assert_eq!(raw.decode().unwrap(), Record::Drop { key: key("k"), leaf_delta });
+    }
+
+    #[test]
+    fn splice_matches_golden_bytes() {
+        let (base, next) = (crate::fixtures::register(1, "abcd"), crate::fixtures::register(2, "abcde"));
+        let append = TestShard::new().append("k", crate::fixtures::spliced("k", &base, &next));
+        let raw = RawRecord::read(&encoded(&append), 0, SALT).unwrap();
+        assert_eq!((raw.kind, raw.expanded_bytes()), (10, raw.bytes() + 4));
+        assert_eq!(hex::encode(&raw.payload), "GOLDEN".replace(' ', ""));
     }
 
     #[test]

@@ -176,6 +176,7 @@ points! {
         RejectedTooLate "rejected: too late",
         OfferDeclined "offer declined",
         Outbid "outbid",
+        RejectedSplice "splice without its base",
         NotSent "not sent",
         NotTaken "not taken",
         RequestLost "lost",
@@ -194,6 +195,7 @@ points! {
         CountedHint "counted hint stored",
         HintDelivered "hint delivered",
         OperationsLearned "operations learned from a hint",
+        Spliced "register logged as a splice",
         Ingested "keys ingested in bulk",
         KeyPurged "key purged",
         HeadRead "large key read without its values",
@@ -308,6 +310,7 @@ impl Coverage {
                 Rejection::DiskFull => CoveragePoint::RejectedDiskFull,
                 Rejection::WalFailed => CoveragePoint::RejectedWalFailed,
                 Rejection::Timeout => CoveragePoint::RejectedTooLate,
+                Rejection::NoBase => CoveragePoint::RejectedSplice,
                 Rejection::NotHolder
                 | Rejection::Unconfirmed
                 | Rejection::HintsFull
@@ -375,6 +378,7 @@ impl Coverage {
             Mutation::Ingest(_) => CoveragePoint::Ingested,
             Mutation::Remove { .. } => CoveragePoint::KeyPurged,
             Mutation::Replaced(_) => CoveragePoint::OperationsLearned,
+            Mutation::Merge { splice: Some(_), .. } => CoveragePoint::Spliced,
             Mutation::Merge { .. } | Mutation::Acceptor(..) => return,
         };
         self.hit(point);

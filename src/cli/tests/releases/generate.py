@@ -165,12 +165,15 @@ class Writer:
         patch = {"set": {"city": "london"}, "add": {"visits": 3}, "opId": f"{stage}-visit"}
         self.node.request("PATCH", f"/kv/=db0/{stage}/hash", json.dumps(patch))
         assert self.node.redis(f"ZADD {stage}/scores 2.5 ada -1 bob") == ":2"
+        assert self.node.redis(f"SET {stage}/spliced {'s' * LARGE_REPEAT}") == "+OK"
+        assert self.node.redis(f"APPEND {stage}/spliced tail") == f":{LARGE_REPEAT + 4}"
         self.redis |= {
+            f"GETRANGE {stage}/spliced {LARGE_REPEAT - 2} -1": "sstail",
             f"GET {stage}/string": "hello",
             f"HMGET {stage}/hash name year city visits": "[ada 1815 london 3]",
             f"ZRANGE {stage}/scores 0 -1 WITHSCORES": "[bob -1 ada 2.5]",
         }
-        self.written |= {f"=db0/{stage}/{name}" for name in ["string", "hash", "scores"]}
+        self.written |= {f"=db0/{stage}/{name}" for name in ["string", "hash", "scores", "spliced"]}
 
 
 def wait_for_metric(nodes, name, condition):
@@ -235,6 +238,7 @@ def verify_files(node):
         assert b"large %bflushed value," % kind in blobs
         assert b"large %blogged value," % kind * LARGE_REPEAT in log
         assert b"value of %blogged/plain" % kind in log
+    assert b"tail" in log and b"stail" not in log, f"{node.name} has not logged a splice"
     assert b"logged" not in tables + blobs, f"{node.name} has flushed its log"
 
 

@@ -3,13 +3,17 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use sloop_wire::codec::{Reader, Result, put_key, put_option, put_variant, unknown_tag};
+use sloop_wire::codec::{Reader, Result, flag, put_key, put_option, put_variant, unknown_tag};
 use sloop_wire::ring::Partition;
 
+use crate::causality::Splice;
 use crate::causality::encoding::{get_acceptor, get_ballot, get_versions, put_acceptor, put_ballot, put_versions};
 use crate::limits::MAX_RECOVERY_PARTITIONS;
 use crate::merkle::{LeafSet, RegisterLeaves};
 use crate::peer::{AcceptorState, AcceptorStatus, Vote, VoteKind};
+
+const FITS_RESERVE: u8 = 1;
+const HAS_SPLICE: u8 = 2;
 
 const ACCEPTOR_STATUSES: [AcceptorStatus; 3] =
     [AcceptorStatus::Recovered, AcceptorStatus::Restarted, AcceptorStatus::Damaged];
@@ -21,9 +25,12 @@ pub(super) fn put_vote(out: &mut BytesMut, Vote { key, ballot, kind }: &Vote) {
             put_ballot(out, *ballot);
             put_option(out, *known, |out, digest| out.put_u64_le(digest));
         }
-        VoteKind::Accept { register, fits_reserve } => {
-            out.put_u8((*fits_reserve).into());
+        VoteKind::Accept { register, splice, fits_reserve } => {
+            out.put_u8(flag(*fits_reserve, FITS_RESERVE) | flag(splice.is_some(), HAS_SPLICE));
             put_versions(out, register);
+            if let Some(splice) = splice {
+                splice.put(out);
+            }
         }
     }
 }
@@ -34,9 +41,11 @@ pub(super) fn get_prepare(from: &mut Reader) -> Result<Vote> {
 }
 
 pub(super) fn get_accept(from: &mut Reader) -> Result<Vote> {
-    let (key, fits_reserve, register) = (from.key()?, from.flag("flags")?, Arc::new(get_versions(from)?));
+    let (key, flags) = (from.key()?, from.flags("flags", FITS_RESERVE | HAS_SPLICE)?);
+    let register = Arc::new(get_versions(from)?);
+    let splice = if flags & HAS_SPLICE == 0 { None } else { Some(Arc::new(Splice::get(from)?)) };
     let ballot = register.register().ok_or(unknown_tag("number of registers", 0_u8))?.ballot;
-    Ok(Vote { key, ballot, kind: VoteKind::Accept { register, fits_reserve } })
+    Ok(Vote { key, ballot, kind: VoteKind::Accept { register, splice, fits_reserve: flags & FITS_RESERVE != 0 } })
 }
 
 pub(super) fn get_recover(from: &mut Reader) -> Result<Box<[(Partition, RegisterLeaves)]>> {

@@ -230,7 +230,7 @@ fn get_optional_versions(from: &mut Reader) -> Result<Option<Arc<VersionSet>>> {
 }
 
 /// The reason codes of the rejections that carry no data.
-const REJECTION_CODES: [(u8, Rejection); 13] = [
+const REJECTION_CODES: [(u8, Rejection); 14] = [
     (1, Rejection::Overloaded),
     (2, Rejection::DiskFull),
     (3, Rejection::WalFailed),
@@ -244,6 +244,7 @@ const REJECTION_CODES: [(u8, Rejection); 13] = [
     (12, Rejection::DiskHung),
     (13, Rejection::Unconfirmed),
     (14, Rejection::Restoring),
+    (15, Rejection::NoBase),
 ];
 
 fn put_rejection(out: &mut BytesMut, rejection: Rejection) {

@@ -591,11 +591,13 @@ fn ballot() -> BoxedStrategy<Ballot> {
 }
 
 fn vote() -> BoxedStrategy<Vote> {
-    let accept = (key(), ballot(), option::of(value()), 1..1_000_u64, any::<bool>()).prop_map(
-        |(key, ballot, value, revision, fits_reserve)| {
+    let accept = (key(), ballot(), option::of(value()), 1..1_000_u64, any::<[bool; 2]>()).prop_map(
+        |(key, ballot, value, revision, [fits_reserve, is_spliced])| {
             let register = Register { ballot, revision, ..Register::default() };
             let register = Arc::new(register.into_versions(revision, value, WallTime(1), None));
-            Vote { key, ballot, kind: VoteKind::Accept { register, fits_reserve } }
+            let splice =
+                crate::causality::Splice::between(&register, &register, 0).filter(|_| is_spliced).map(Arc::new);
+            Vote { key, ballot, kind: VoteKind::Accept { register, splice, fits_reserve } }
         },
     );
     let prepare = (key(), ballot(), any::<Option<u64>>()).prop_map(|(key, ballot, known)| Vote {
@@ -711,7 +713,7 @@ fn rejection() -> BoxedStrategy<Rejection> {
         any::<u32>().prop_map(Rejection::StaleRound),
         prop_oneof![Just(Rejection::NoData), Just(Rejection::Restoring)],
         Just(Rejection::NotHolder),
-        Just(Rejection::Unconfirmed),
+        prop_oneof![Just(Rejection::Unconfirmed), Just(Rejection::NoBase)],
         Just(Rejection::Overloaded),
         Just(Rejection::DiskFull),
         Just(Rejection::DiskHung),

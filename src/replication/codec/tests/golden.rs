@@ -565,7 +565,10 @@ fn peer_requests() -> Vec<Sample> {
     };
     let vote = |kind| PeerRequest::Vote(Vote { key: key("=lock"), ballot: BALLOT, kind });
     let register = Register { ballot: BALLOT, revision: 1_000, ..Register::default() };
+    let next = register.clone().into_versions(8, Some(text("anna")), WallTime(2), None);
     let register = Arc::new(register.into_versions(7, Some(text("ann")), WallTime(1), None));
+    let splice = crate::causality::Splice::between(&register, &next, 1).map(Arc::new);
+    let spliced = VoteKind::Accept { register: Arc::new(next.with_empty_values()), splice, fits_reserve: false };
     let fetch = |known, operation: Option<_>| {
         let before_write = operation.is_some().then(|| {
             Box::new(BeforeWrite { seen: CausalHistory::from_iter([Dot { actor: ActorId(1), counter: 2 }]), operation })
@@ -604,7 +607,8 @@ fn peer_requests() -> Vec<Sample> {
         ("offer", PeerRequest::Offer(Merge::new(&key("cart:17"), &Arc::new(two_versions().with_empty_values()), None))),
         ("sending", PeerRequest::Sending(key("cart:17"))),
         ("prepare", vote(VoteKind::Prepare { known: Some(0x1234) })),
-        ("accept", vote(VoteKind::Accept { register, fits_reserve: true })),
+        ("accept", vote(VoteKind::Accept { register, splice: None, fits_reserve: true })),
+        ("accept-splice", vote(spliced)),
         ("confirm", PeerRequest::Confirm(Confirm { key: key("=k"), epoch: 2, digest: Some(7) })),
         ("quorum-read", PeerRequest::QuorumRead(key("=k"))),
         ("withdraw", PeerRequest::Withdraw { key: key("=k"), operation: OperationNumber { writer: 7, number: 9 } }),
@@ -702,6 +706,7 @@ fn peer_responses() -> Vec<Sample> {
         ("acceptors", Ok(PeerResponse::Acceptors([Some(acceptor), None].into()))),
         ("gc", Ok(PeerResponse::Gc(vec![true]))),
         ("rejected-round", rejected(Rejection::StaleRound(7))),
+        ("rejected-no-base", rejected(Rejection::NoBase)),
         ("rejected-no-data", rejected(Rejection::NoData)),
         ("rejected-not-holder", rejected(Rejection::NotHolder)),
     ];

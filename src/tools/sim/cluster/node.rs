@@ -299,6 +299,7 @@ impl SimNode {
             avoids_slow_nodes: true,
             tombstone_grace: env.config.tombstone_grace,
             min_swept_floors: 1,
+            min_spliced_bytes: 1,
             saved_clock: self.store.lsm.flushed_positions().clock(),
         };
         Shard::new(env.clocks(self.index).instant, shard_config)

@@ -51,6 +51,7 @@ mod restart;
 mod secrets;
 mod sliding_window;
 mod slow_nodes;
+mod splices;
 mod steady_load;
 mod test_cluster;
 mod tombstones;

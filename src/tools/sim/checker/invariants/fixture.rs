@@ -120,6 +120,7 @@ pub(super) fn append_of(key: Key, merged: &Arc<VersionSet>, incoming: &Arc<Versi
         is_transfer: false,
         merged: Arc::clone(merged),
         incoming: Arc::clone(incoming),
+        splice: None,
         replaced: SmallVec::new(),
         leaf_delta: LeafDelta::default(),
     };

@@ -73,7 +73,7 @@ impl ClusterVersion {
     /// logs.
     pub const FOURTH: ClusterVersion = ClusterVersion(4);
 
-    /// Adds the sums and floors of exact counters, and the contexts that carry them.
+    /// Adds the sums and floors of exact counters, the contexts that carry them, and the splices of registers.
     pub const FIFTH: ClusterVersion = ClusterVersion(5);
 
     /// The oldest version at which this build runs.

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use sloop_wire::types::Key;
-
 use crate::causality::{Splice, VersionSet};
 use crate::io::Cached;
 use crate::io::store::LocalStore;
@@ -58,7 +56,8 @@ fn vote(state: &mut ShardState, reply_to: ReplyTo, request: Vote, mut newest: Ke
             PeerResponse::Promise { register, time_upper_bound: state.time_upper_bound() }
         }
         VoteKind::Accept { register, splice, .. } => {
-            let register = match proposal(state, &key, newest.as_deref(), register, splice.as_deref()) {
+            state.offers.on_merge(&key, &register);
+            let register = match proposal(newest.as_deref(), register, splice.as_deref()) {
                 Ok(register) => register.with_voter(state.view.me),
                 Err(refusal) => {
                     state.respond(reply_to.requester, refusal);
@@ -75,21 +74,16 @@ fn vote(state: &mut ShardState, reply_to: ReplyTo, request: Vote, mut newest: Ke
 
 /// Returns the whole register of an accept, or the response that refuses it.
 fn proposal(
-    state: &mut ShardState,
-    key: &Key,
     stored: Option<&VersionSet>,
     register: Arc<VersionSet>,
     splice: Option<&Splice>,
 ) -> Result<Arc<VersionSet>, PeerResponse> {
-    let refusal = stored.and_then(|stored| refusal(stored, &register));
-    let whole = match splice {
-        Some(splice) => stored.and_then(|stored| splice.apply(stored, &register)).map(Arc::new),
-        None => Some(register),
-    };
-    if let Some(whole) = &whole {
-        state.offers.on_merge(key, whole);
+    if let Some(refusal) = stored.and_then(|stored| refusal(stored, &register)) {
+        return Err(refusal);
     }
-    refusal.map_or(whole.ok_or(PeerResponse::Rejected(Rejection::NoBase)), Err)
+    let Some(splice) = splice else { return Ok(register) };
+    let whole = stored.and_then(|stored| splice.apply(stored, &register));
+    whole.map(Arc::new).ok_or(PeerResponse::Rejected(Rejection::NoBase))
 }
 
 /// Returns the response to an accept if a merge would not keep its `proposal`.

@@ -72,8 +72,6 @@ struct ActiveKey {
     /// When that value expires.
     expires_at: Option<WallTime>,
     wake_at: Instant,
-    /// The acceptors that have refused the splice of a finished round, and get the next proposal whole.
-    behind: Vec<NodeId>,
 }
 
 #[derive(Debug)]
@@ -238,14 +236,11 @@ impl Proposer {
             return state.on_rollback();
         }
         if response == Ok(PeerResponse::Rejected(Rejection::NoBase))
-            && let Some(active) = self.keys.get_mut(key)
+            && let Some(ActiveKey { round: Some(current), .. }) = self.keys.get_mut(key)
+            && let Phase::Voting(tracker) = &mut current.phase
+            && current.id == round
         {
-            match &mut active.round {
-                Some(Round { id, phase: Phase::Voting(tracker), .. }) if *id == round => {
-                    return tracker.ask_again(state, from);
-                }
-                _ => active.behind.push(from),
-            }
+            return tracker.ask_again(state, from);
         }
         // The acceptor has got the key's next proposal first.
         let is_overtaken = matches!(response, Ok(PeerResponse::Outbid(ballot))
@@ -357,7 +352,7 @@ impl Proposer {
 
 impl ActiveKey {
     fn new(key: Key, partition: Partition) -> ActiveKey {
-        let (queue, waiters, wake_at, behind) = Default::default();
+        let (queue, waiters, wake_at) = Default::default();
         ActiveKey {
             key,
             partition,
@@ -368,7 +363,6 @@ impl ActiveKey {
             waiters,
             expires_at: None,
             wake_at,
-            behind,
         }
     }
 
@@ -525,7 +519,6 @@ impl ActiveKey {
         let splice = base.and_then(|base| Splice::between(base, &register, cx.state.min_spliced_bytes)).map(Arc::new);
         let (newest, lsn) = cx.state.merge_vote(&self.key, &register, splice.clone(), newest);
         self.request_votes(cx, ballot, VoteKind::Accept { register, splice: None, fits_reserve }, splice, lsn);
-        self.behind.clear();
         newest
     }
 
@@ -540,7 +533,7 @@ impl ActiveKey {
     ) {
         let Some(round) = &mut self.round else { return };
         let (id, request) = (round.id, Vote { key: self.key.clone(), ballot, kind });
-        let tracker = QuorumTracker::start(cx.state, (id, self.partition), request, splice, &self.behind);
+        let tracker = QuorumTracker::start(cx.state, id, self.partition, request, splice);
         let timer_delay = tracker.timer_delay(cx.state);
         round.phase = Phase::Voting(tracker);
         self.set_timer(cx, timer_delay);

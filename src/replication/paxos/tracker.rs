@@ -34,13 +34,13 @@ pub(super) struct QuorumTracker {
 
 impl QuorumTracker {
     /// Sends an accept to all acceptors that respond, with hints for the others. They get `splice` for the value,
-    /// unless they are `behind`. A prepare goes only to the nearest ones that complete a majority.
+    /// unless a hint shows that they are behind. A prepare goes only to the nearest ones that complete a majority.
     pub(super) fn start(
         state: &mut ShardState,
-        (round, partition): (RoundId, Partition),
+        round: RoundId,
+        partition: Partition,
         request: Vote,
         splice: Option<Arc<Splice>>,
-        behind: &[NodeId],
     ) -> QuorumTracker {
         let me = state.view.me;
         let awaited = Nodes::from_slice(&[me]);
@@ -59,7 +59,9 @@ impl QuorumTracker {
         for node in state.acceptors_of(partition).into_iter().filter(|node| *node != me) {
             match (state.verdict(partition, node).unless_bulk(is_bulk) < Verdict::Silent, tracker.request.is_accept()) {
                 (true, true) => match &spliced {
-                    Some(spliced) if !behind.contains(&node) => tracker.send(state, node, spliced.clone()),
+                    Some(spliced) if !state.hints.contains(node, &spliced.key) => {
+                        tracker.send(state, node, spliced.clone())
+                    }
                     _ => tracker.ask(state, node),
                 },
                 (true, false) => tracker.unasked.push(node),

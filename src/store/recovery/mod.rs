@@ -32,7 +32,7 @@ pub enum RecoveryError {
     /// A record was written by an incompatible version of sloop.
     #[error(transparent)]
     Unknown(#[from] ReplayError),
-    /// A delta record applies to versions that the key does not have, which means that the LSM tree has lost durable
+    /// A delta or splice applies to versions that the key does not have, which means that the LSM tree has lost durable
     /// data.
     #[error("log of {log}: the store has lost durable versions of a {}-byte key", .key.as_bytes().len())]
     Lost {
@@ -46,7 +46,7 @@ pub enum RecoveryError {
 /// The partitions that recovery cannot restore because of corrupt blocks in the LSM tree.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct CorruptPartitions {
-    /// Whether any block is known to be corrupt. Only then does recovery tolerate a delta whose base versions are
+    /// Whether any block is known to be corrupt. Only then does recovery tolerate a record whose base versions are
     /// missing.
     pub corruption_detected: bool,
     /// Partitions in which some keys have only the versions found in the WAL.

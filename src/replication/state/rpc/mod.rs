@@ -20,7 +20,7 @@ use super::continuations::{RequestRpc, Requester, RpcPurpose};
 use crate::collections::table::Table;
 use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
-use crate::limits::{FIRST_ANNOUNCEMENT_DELAY, MIN_LARGE_SET_BYTES};
+use crate::limits::FIRST_ANNOUNCEMENT_DELAY;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, Traffic};
 use crate::state::rpc::offers::Offered;
 
@@ -204,7 +204,7 @@ impl ShardState {
                 let receivers = [&[to], &merge.pass_to[..]].concat();
                 self.offers.on_sent(id, receivers, &merge.key, now + FIRST_ANNOUNCEMENT_DELAY);
             }
-            PeerRequest::Vote(vote) if vote.bytes() >= MIN_LARGE_SET_BYTES => {
+            PeerRequest::Vote(vote) if vote.register().is_some_and(|register| register.is_large()) => {
                 // A node that has forwarded the request must know before its pings queue up behind the value.
                 self.offers.on_sent(id, vec![to], &vote.key, now);
             }

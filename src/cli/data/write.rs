@@ -23,8 +23,11 @@ use crate::terminal::escape;
 /// How long a put waits for all replicas to say whether its key has expired.
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Number of keys that are read and deleted concurrently.
-const DELETE_BATCH_KEYS: usize = 64;
+/// Number of keys that are deleted concurrently, and so share their messages and group commits.
+const DELETE_BATCH_KEYS: usize = 256;
+
+/// Number of keys that are read concurrently. Their values may be large.
+const READ_BATCH_KEYS: usize = 64;
 
 /// Write a value to a key. This replaces all of its current values or, with --context, only those that you have read.
 /// For a linearizable key, print its new revision.
@@ -316,8 +319,10 @@ impl Del {
         };
         let mut deletes = Vec::from_iter(keys.iter().filter_map(|(_, entry)| delete(entry.as_ref()?)));
         let unread = Vec::from_iter(keys.iter().filter(|(_, entry)| entry.is_none()).map(|(key, _)| key));
-        for (key, entry) in unread.iter().zip(client.get_many_with_quorum(&unread, self.read_quorum()).await) {
-            deletes.extend(delete(&entry.map_err(|error| key_error(key, &error))?));
+        for unread in unread.chunks(READ_BATCH_KEYS) {
+            for (key, entry) in unread.iter().zip(client.get_many_with_quorum(unread, self.read_quorum()).await) {
+                deletes.extend(delete(&entry.map_err(|error| key_error(key, &error))?));
+            }
         }
         let results = JoinSet::from_iter(deletes.into_iter().map(IntoFuture::into_future)).join_all().await;
         *deleted += results.iter().filter(|result| result.is_ok()).count() as u64;

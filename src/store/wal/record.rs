@@ -466,7 +466,9 @@ mod tests {
         let append = TestShard::new().append("k", crate::fixtures::spliced("k", &base, &next));
         let raw = RawRecord::read(&encoded(&append), 0, SALT).unwrap();
         assert_eq!((raw.kind, raw.expanded_bytes()), (10, raw.bytes() + 4));
-        assert_eq!(hex::encode(&raw.payload), "GOLDEN".replace(' ', ""));
+        let register = format!("0100 6b 4c5b32e03e6bae37 15 02 02 0000000000000000 02 21 09 {}", "00".repeat(23));
+        let splice = "21d25bbb34e75c4a 2d659eee5851c655 02 01 04 00 00 01 65";
+        assert_eq!(hex::encode(&raw.payload), format!("{register} {splice}").replace(' ', ""));
     }
 
     #[test]

@@ -235,13 +235,6 @@ impl Proposer {
         if self.reveals_rollback(state, key, round, &response) {
             return state.on_rollback();
         }
-        if response == Ok(PeerResponse::Rejected(Rejection::NoBase))
-            && let Some(ActiveKey { round: Some(current), .. }) = self.keys.get_mut(key)
-            && let Phase::Voting(tracker) = &mut current.phase
-            && current.id == round
-        {
-            return tracker.ask_again(state, from);
-        }
         // The acceptor has got the key's next proposal first.
         let is_overtaken = matches!(response, Ok(PeerResponse::Outbid(ballot))
             if state.ballots.current(state.ring.partition(key)) == Some(ballot));
@@ -498,7 +491,7 @@ impl ActiveKey {
         cx.state.stats.paxos_prepares += 1;
         let kind = VoteKind::Prepare { known: newest.as_ref().map(|newest| newest.digest()) };
         let lsn = cx.state.promise_to(self.partition, ballot).expect("the ballot is current");
-        self.request_votes(cx, ballot, kind, None, lsn);
+        self.request_votes(cx, ballot, kind, lsn);
     }
 
     fn accept(
@@ -518,22 +511,15 @@ impl ActiveKey {
         let base = newest.as_deref().filter(|_| cx.state.view.version >= ClusterVersion::FIFTH);
         let splice = base.and_then(|base| Splice::between(base, &register, cx.state.min_spliced_bytes)).map(Arc::new);
         let (newest, lsn) = cx.state.merge_vote(&self.key, &register, splice.clone(), newest);
-        self.request_votes(cx, ballot, VoteKind::Accept { register, splice: None, fits_reserve }, splice, lsn);
+        self.request_votes(cx, ballot, VoteKind::Accept { register, splice, fits_reserve }, lsn);
         newest
     }
 
     /// Asks for votes. The local one counts once the WAL is durable up to `lsn`.
-    fn request_votes(
-        &mut self,
-        cx: &mut Context,
-        ballot: Ballot,
-        kind: VoteKind,
-        splice: Option<Arc<Splice>>,
-        lsn: Lsn,
-    ) {
+    fn request_votes(&mut self, cx: &mut Context, ballot: Ballot, kind: VoteKind, lsn: Lsn) {
         let Some(round) = &mut self.round else { return };
         let (id, request) = (round.id, Vote { key: self.key.clone(), ballot, kind });
-        let tracker = QuorumTracker::start(cx.state, id, self.partition, request, splice);
+        let tracker = QuorumTracker::start(cx.state, id, self.partition, request);
         let timer_delay = tracker.timer_delay(cx.state);
         round.phase = Phase::Voting(tracker);
         self.set_timer(cx, timer_delay);

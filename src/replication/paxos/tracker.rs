@@ -1,6 +1,5 @@
 //! Sends a prepare or an accept, and tracks the responses until they form a quorum.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::message::QuorumReport;
@@ -8,7 +7,6 @@ use sloop_wire::ring::Partition;
 use sloop_wire::timeouts::PING_INTERVAL;
 use sloop_wire::types::NodeId;
 
-use crate::causality::Splice;
 use crate::limits::MIN_BULK_VALUE_BYTES;
 use crate::paxos::rules::Nodes;
 use crate::peer::{PeerRequest, Vote};
@@ -33,19 +31,12 @@ pub(super) struct QuorumTracker {
 }
 
 impl QuorumTracker {
-    /// Sends an accept to all acceptors that respond, with hints for the others. They get `splice` for the value,
-    /// unless a hint shows that they are behind. A prepare goes only to the nearest ones that complete a majority.
-    pub(super) fn start(
-        state: &mut ShardState,
-        round: RoundId,
-        partition: Partition,
-        request: Vote,
-        splice: Option<Arc<Splice>>,
-    ) -> QuorumTracker {
+    /// Sends an accept to all acceptors that respond, with hints for the others. A prepare goes only to the nearest
+    /// ones that complete a majority.
+    pub(super) fn start(state: &mut ShardState, round: RoundId, partition: Partition, request: Vote) -> QuorumTracker {
         let me = state.view.me;
         let awaited = Nodes::from_slice(&[me]);
-        let is_bulk = request.bytes() >= MIN_BULK_VALUE_BYTES;
-        let spliced = splice.map(|splice| request.spliced(splice));
+        let is_bulk = request.register().is_some_and(|register| register.bytes() >= MIN_BULK_VALUE_BYTES);
         let mut tracker = QuorumTracker {
             request,
             round,
@@ -58,12 +49,7 @@ impl QuorumTracker {
         };
         for node in state.acceptors_of(partition).into_iter().filter(|node| *node != me) {
             match (state.verdict(partition, node).unless_bulk(is_bulk) < Verdict::Silent, tracker.request.is_accept()) {
-                (true, true) => match &spliced {
-                    Some(spliced) if !state.hints.contains(node, &spliced.key) => {
-                        tracker.send(state, node, spliced.clone())
-                    }
-                    _ => tracker.ask(state, node),
-                },
+                (true, true) => tracker.ask(state, node),
                 (true, false) => tracker.unasked.push(node),
                 (false, true) => _ = state.store_hint(node, tracker.request.key.clone(), false),
                 (false, false) => {}
@@ -75,19 +61,9 @@ impl QuorumTracker {
     }
 
     fn ask(&mut self, state: &mut ShardState, node: NodeId) {
-        self.send(state, node, self.request.clone());
-    }
-
-    fn send(&mut self, state: &mut ShardState, node: NodeId, request: Vote) {
         self.awaited.push(node);
-        let purpose = RpcPurpose::Vote(request.key.clone(), self.round, request.is_accept());
-        state.send(node, self.partition, PeerRequest::Vote(request), purpose);
-    }
-
-    /// Sends the whole proposal to an acceptor that has refused its splice.
-    pub(super) fn ask_again(&mut self, state: &mut ShardState, node: NodeId) {
-        self.awaited.retain(|awaited| *awaited != node);
-        self.ask(state, node);
+        let purpose = RpcPurpose::Vote(self.request.key.clone(), self.round, self.request.is_accept());
+        state.send(node, self.partition, PeerRequest::Vote(self.request.clone()), purpose);
     }
 
     fn ask_for_quorum(&mut self, state: &mut ShardState) {

@@ -132,7 +132,7 @@ pub enum VoteKind {
     },
     /// Merge a register and fsync it. Answered by [`PeerResponse::Stored`].
     Accept {
-        /// The proposal. With a splice, its value is empty.
+        /// The proposal. With a splice, it is sent with an empty value.
         register: Arc<VersionSet>,
         /// Builds the value from the acceptor's register, or else is refused with [`Rejection::NoBase`].
         splice: Option<Arc<Splice>>,
@@ -155,27 +155,24 @@ impl Vote {
         }
     }
 
-    /// Returns the splice of an accept.
-    pub fn splice(&self) -> Option<&Arc<Splice>> {
-        match &self.kind {
-            VoteKind::Prepare { .. } => None,
-            VoteKind::Accept { splice, .. } => splice.as_ref(),
-        }
-    }
-
     /// Returns the size of the whole proposal, even if it is spliced. A splice thus takes the same connection as its
     /// base, and does not overtake it.
     pub(crate) fn bytes(&self) -> usize {
-        self.register().map_or(0, |register| register.bytes()) + self.splice().map_or(0, |splice| splice.value_bytes())
+        match &self.kind {
+            VoteKind::Prepare { .. } => 0,
+            VoteKind::Accept { register, splice, .. } => {
+                register.bytes().max(splice.as_ref().map_or(0, |splice| splice.value_bytes()))
+            }
+        }
     }
 
-    /// Returns this accept with a splice in place of its value.
-    pub(crate) fn spliced(&self, with: Arc<Splice>) -> Vote {
-        let mut vote = self.clone();
-        if let VoteKind::Accept { register, splice, .. } = &mut vote.kind {
-            (*register, *splice) = (Arc::new(register.with_empty_values()), Some(with));
-        }
-        vote
+    /// Takes the splice out of an accept, and returns an accept that has it in place of the value.
+    pub(crate) fn take_spliced(&mut self) -> Option<Vote> {
+        let VoteKind::Accept { register, splice, fits_reserve } = &mut self.kind else { return None };
+        let splice = Some(splice.take()?);
+        let register = Arc::new(register.with_empty_values());
+        let kind = VoteKind::Accept { register, splice, fits_reserve: *fits_reserve };
+        Some(Vote { key: self.key.clone(), ballot: self.ballot, kind })
     }
 }
 

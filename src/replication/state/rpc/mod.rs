@@ -22,7 +22,7 @@ use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
 use crate::limits::FIRST_ANNOUNCEMENT_DELAY;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, Traffic};
-use crate::state::rpc::offers::Offered;
+use crate::state::rpc::offers::{Offered, Offers};
 
 /// The RPCs in flight.
 #[derive(Debug)]
@@ -145,7 +145,7 @@ impl ShardState {
         &mut self,
         to: NodeId,
         partition: Partition,
-        request: PeerRequest,
+        mut request: PeerRequest,
         purpose: RpcPurpose,
         options: SendOptions,
     ) {
@@ -178,13 +178,21 @@ impl ShardState {
         });
         let timeout = options.timeout.max(PEER_REQUEST_TIMEOUT);
         let is_offered = traffic != Traffic::Request || options.is_repeat;
-        let (request, traffic) = match request {
+        let offer = match &mut request {
             PeerRequest::Merge(merge) if is_offered && merge.versions.is_large() => {
-                (self.offers.offer(id, Offered { merge, sender, traffic, timeout }), Traffic::Check)
+                Some((Offers::of_merge(merge), Traffic::Check))
             }
-            request => (request, traffic),
+            PeerRequest::Vote(vote) => {
+                let spliced = vote.take_spliced().filter(|_| self.offers.has_room_for_accept());
+                spliced.map(|spliced| (PeerRequest::Vote(spliced), traffic))
+            }
+            _ => None,
         };
-        self.transmit((partition, to), id, sender, request, traffic, timeout);
+        let Some((offer, offer_traffic)) = offer else {
+            return self.transmit((partition, to), id, sender, request, traffic, timeout);
+        };
+        self.offers.withhold(id, Offered { request, sender, traffic, timeout });
+        self.transmit((partition, to), id, sender, offer, offer_traffic, timeout);
     }
 
     fn transmit(
@@ -252,15 +260,13 @@ impl ShardState {
     }
 
     /// Completes an RPC, and updates the peer's health and latency. Returns `None` if nothing waits for the RPC, or if
-    /// it was an offer and continues with the merge.
+    /// it was an offer and continues with the whole request.
     pub(crate) fn complete_rpc(&mut self, id: PeerRequestId, response: &PeerResult) -> Option<PendingRpc> {
         let request = self.rpcs.pending.remove(&id)?;
-        // A client's write cannot wait to see whether another node's copy arrives.
-        if let Some(Offered { merge, sender, traffic, timeout }) = self.offers.on_response(id)
-            && matches!(response, Ok(PeerResponse::Wanted(is_wanted)) if *is_wanted || traffic == Traffic::Request)
-        {
+        if let Some(offered) = self.offers.on_response(id).filter(|offered| offered.is_needed_after(response)) {
+            let Offered { request: whole, sender, traffic, timeout } = offered;
             // The RPC keeps its id, by which garbage collection may be waiting for it.
-            self.transmit((request.partition, request.to), id, sender, PeerRequest::Merge(merge), traffic, timeout);
+            self.transmit((request.partition, request.to), id, sender, whole, traffic, timeout);
             self.rpcs.pending.insert(id, request);
             return None;
         }

@@ -11,6 +11,8 @@
 //! - A repair session does not pull the keys that its shard expects, nor the large ones that were written too recently
 //!   for its scan to have found them.
 //!
+//! An accept is offered in a similar way: its splice goes first, and the whole value only if the acceptor refuses that.
+//!
 //! None of this is needed for safety. If an announcement is lost, the value merely arrives twice.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -22,13 +24,17 @@ use sloop_wire::types::{Instant, Key, NodeId};
 use crate::causality::VersionSet;
 use crate::ids::{Lsn, PeerRequestId};
 use crate::io::SenderState;
-use crate::limits::{ANNOUNCEMENT_INTERVAL, EXPECTATION_TIMEOUT, MAX_EXPECTED_KEYS, RECENT_LARGE_WRITES};
-use crate::peer::{Merge, PeerRequest, Traffic};
+use crate::limits::{
+    ANNOUNCEMENT_INTERVAL, EXPECTATION_TIMEOUT, MAX_EXPECTED_KEYS, MAX_WITHHELD_ACCEPT_BYTES, RECENT_LARGE_WRITES,
+};
+use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult, Rejection, Traffic};
 
 /// The large merges on their way from and to this shard.
 #[derive(Debug, Default)]
 pub(crate) struct Offers {
     offered: BTreeMap<PeerRequestId, Offered>,
+    /// The total size of the accepts in `offered`.
+    accept_bytes: usize,
     sending: BTreeMap<PeerRequestId, Sending>,
     /// The keys that this shard expects, and until when.
     expected: BTreeMap<Key, Instant>,
@@ -36,14 +42,30 @@ pub(crate) struct Offers {
     written: VecDeque<(Lsn, Key)>,
 }
 
-/// A merge that waits for the response to its offer.
+/// A merge or an accept that waits for the response to its offer.
 #[derive(Debug)]
 pub(crate) struct Offered {
-    pub(crate) merge: Merge,
+    pub(crate) request: PeerRequest,
     /// The sender's state at the time of the offer. A newer one could get old versions past a fence.
     pub(crate) sender: SenderState,
     pub(crate) traffic: Traffic,
     pub(crate) timeout: Duration,
+}
+
+impl Offered {
+    /// Whether the request has to follow this response to its offer. A client's write cannot wait to see whether
+    /// another node's copy arrives.
+    pub(crate) fn is_needed_after(&self, response: &PeerResult) -> bool {
+        match response {
+            Ok(PeerResponse::Wanted(is_wanted)) => *is_wanted || self.traffic == Traffic::Request,
+            Ok(PeerResponse::Rejected(Rejection::NoBase)) => true,
+            _ => false,
+        }
+    }
+
+    fn accept_bytes(&self) -> usize {
+        if let PeerRequest::Vote(vote) = &self.request { vote.bytes() } else { 0 }
+    }
 }
 
 #[derive(Debug)]
@@ -55,11 +77,20 @@ struct Sending {
 
 /// The sender's side.
 impl Offers {
-    /// Withholds a merge, and returns the offer to send in its place.
-    pub(crate) fn offer(&mut self, id: PeerRequestId, offered: Offered) -> PeerRequest {
-        let offer = Merge { versions: Arc::new(offered.merge.versions.with_empty_values()), ..offered.merge.clone() };
+    /// Returns the offer to send in place of a large merge.
+    pub(crate) fn of_merge(merge: &Merge) -> PeerRequest {
+        PeerRequest::Offer(Merge { versions: Arc::new(merge.versions.with_empty_values()), ..merge.clone() })
+    }
+
+    /// Whether another accept may be withheld. The send buffers do not limit these, since they only hold the splices.
+    pub(crate) fn has_room_for_accept(&self) -> bool {
+        self.accept_bytes < MAX_WITHHELD_ACCEPT_BYTES
+    }
+
+    /// Keeps a request until the response to its offer.
+    pub(crate) fn withhold(&mut self, id: PeerRequestId, offered: Offered) {
+        self.accept_bytes += offered.accept_bytes();
         self.offered.insert(id, offered);
-        PeerRequest::Offer(offer)
     }
 
     /// Starts to announce a large merge or accept, from `announce_at` on.
@@ -67,10 +98,10 @@ impl Offers {
         self.sending.insert(id, Sending { receivers, key: key.clone(), announce_at });
     }
 
-    /// Records that an RPC has completed, and returns the withheld merge if it was an offer.
+    /// Records that an RPC has completed, and returns the withheld request if it was an offer.
     pub(crate) fn on_response(&mut self, id: PeerRequestId) -> Option<Offered> {
         self.sending.remove(&id);
-        self.offered.remove(&id)
+        self.offered.remove(&id).inspect(|offered| self.accept_bytes -= offered.accept_bytes())
     }
 
     /// Returns the receivers and keys of the announcements that are due, and drops the expired expectations.

@@ -19,7 +19,7 @@ fn connect(cluster: &TestCluster, index: usize) -> RedisClient {
 /// Stores a large value, and returns it.
 fn fill(cluster: &TestCluster) -> String {
     let value: String = (0..VALUE_BYTES / 10).map(|i| format!("{i:09},")).collect();
-    assert_eq!(connect(cluster, 0).call(&format!("SET k {value}")), "+OK");
+    assert_eq!(connect(cluster, 0).call(&format!("SET k {value}")), "OK");
     value
 }
 

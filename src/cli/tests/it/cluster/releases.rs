@@ -24,7 +24,7 @@ const CHECKSUMS: &[(&str, u32)] = &[
     ("0.2.0", 0x5a24ce70),
     ("0.3.0", 0xb07c5bff),
     ("0.4.0", 0x38ff64c2),
-    ("0.5.0", 0x58f15ac9),
+    ("0.5.0", 0x3eb9a003),
 ];
 
 /// The contents of `expected.json`.

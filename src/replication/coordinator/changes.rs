@@ -208,11 +208,10 @@ impl PendingChanges {
             return Progress::Pending;
         }
         // If a new cursor cannot read a log, it starts at that log's end once the node responds, so the log is lost.
-        let mut can_start = true;
-        if is_first_page(&self.request) {
-            self.cursor.skipped = self.missing_replicas(&cx.state.view);
-            can_start = self.cursor.skipped <= self.cursor.replicas / 2;
-        }
+        // A layout change can make such a node a replica in the meantime.
+        let earlier = if is_first_page(&self.request) { 0 } else { self.cursor.skipped };
+        self.cursor.skipped = earlier.max(self.skipped_replicas(&cx.state.view));
+        let can_start = !is_first_page(&self.request) || self.cursor.skipped <= self.cursor.replicas / 2;
         if 2 * self.pages.len() >= self.open_logs() && can_start {
             let responsive = self.pages.keys().copied().collect();
             match self.merge_pages(cx.state) {
@@ -309,12 +308,17 @@ impl PendingChanges {
         Ok(ChangedKeys { keys, has_more, unresponsive, ..ChangedKeys::default() })
     }
 
-    /// Returns the highest number of a partition's replicas that have not responded.
-    fn missing_replicas(&self, view: &View) -> u8 {
-        if self.pages.len() == self.open_logs() {
+    /// Returns the highest number of a partition's replicas that have missed the first page, and any since.
+    fn skipped_replicas(&self, view: &View) -> u8 {
+        let is_first_page = is_first_page(&self.request);
+        let is_unknown = |node: &NodeId| {
+            self.cursor.members.get(node).is_some_and(|member| member.state == ReadState::Unknown)
+                && !(is_first_page && self.pages.contains_key(node))
+        };
+        if !self.cursor.members.keys().any(is_unknown) {
             return 0;
         }
-        let is_missing = |node: &NodeId| !self.pages.contains_key(node) && !is_dead_replica(view, *node);
+        let is_missing = |node: &NodeId| is_unknown(node) && !is_dead_replica(view, *node);
         let counts = view.write_layouts().flat_map(|layout| {
             (0..layout.partitions())
                 .map(move |partition| layout.replicas(Partition(partition)).filter(is_missing).count())

@@ -11,6 +11,7 @@
 //!
 //! Invariants: the engine never returns versions that a durable write has replaced, even if a fetch (a read from the
 //! LSM tree) races with that write, and it never recycles a WAL segment before all of its records are in the LSM tree.
+//! A splice is logged only between the same two flushes as its base, so that a corrupt LSM tree cannot destroy it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -310,6 +311,7 @@ impl Engine {
     /// Returns the next group commit, unless one is in flight. `new_salt` must return random bits. The caller writes
     /// the bytes durably, and then calls [`Engine::on_written`] or [`Engine::on_write_failed`].
     pub fn next_write(&mut self, new_salt: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
+        self.log.expand_splices(|key| !self.is_flush_urgent && self.memtable.is_dirty(key));
         let write = self.log.next_write(new_salt)?;
         self.batch_records = write.records;
         self.batch_bytes = write.bytes.len();
@@ -382,7 +384,12 @@ impl Engine {
             self.unflushed_since = Some(now);
         }
         let Some(frozen) = &mut self.frozen else {
-            return if self.is_flush_due(now) { Some(self.freeze(now)) } else { None };
+            if !self.is_flush_due(now) {
+                return None;
+            }
+            // A flush would separate a splice from its base. The write after this one has none.
+            self.is_flush_urgent = self.log.writing().iter().any(|append| append.splice().is_some());
+            return (!self.is_flush_urgent).then(|| self.freeze(now));
         };
         match frozen.state {
             FlushState::Failed { until, .. } if now >= until => {

@@ -188,6 +188,12 @@ impl Memtable {
         }
     }
 
+    /// Returns whether a key has an entry that was written after the last flush started.
+    pub(crate) fn is_dirty(&self, key: &Key) -> bool {
+        let slot = self.find(self.hash(key.as_bytes()), key.as_bytes());
+        slot.is_some_and(|slot| self.entry(slot).age().generation == self.generation)
+    }
+
     /// Looks up a key, and marks its entry as recently used.
     pub fn get(&mut self, key: &Key) -> Cached {
         let Some(slot) = self.find(self.hash(key.as_bytes()), key.as_bytes()) else { return self.get_from_runs(key) };

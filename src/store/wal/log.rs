@@ -18,7 +18,7 @@ use std::time::Duration;
 use sloop_replication::causality::Replacement;
 use sloop_replication::ids::{LogId, Lsn};
 use sloop_replication::io::{Append, Mutation};
-use sloop_wire::types::Instant;
+use sloop_wire::types::{Instant, Key};
 
 use super::record::{self, BATCH_HEADER_BYTES, BatchHeader};
 use super::segment::{BLOCK, MIN_SEGMENT_BYTES, SegmentHeader, SegmentId, SegmentSalt, SpareSegment, align};
@@ -158,6 +158,20 @@ impl Wal {
         match self.needed_segment_bytes {
             None => self.write_into_active().or_else(|| self.write_into_spare(salt)),
             Some(_) => self.write_into_spare(salt),
+        }
+    }
+
+    /// Makes the next write store the whole value of each queued splice, unless `may_splice` accepts its key.
+    pub(crate) fn expand_splices(&mut self, may_splice: impl Fn(&Key) -> bool) {
+        if self.in_flight.is_some() {
+            return;
+        }
+        for Append { key, mutation, .. } in &mut self.queue {
+            if let Mutation::Merge { splice, .. } = mutation
+                && splice.take_if(|_| !may_splice(key)).is_some()
+            {
+                self.needed_segment_bytes = None;
+            }
         }
     }
 

@@ -15,6 +15,7 @@ use crate::wal::SegmentId;
 
 mod dead_keys;
 mod model;
+mod splices;
 
 const NOW: Instant = Instant(0);
 const SECOND: Duration = Duration::from_secs(1);

@@ -1,0 +1,53 @@
+use super::*;
+use crate::fixtures::{register, spliced};
+
+/// The writes of one key, each of which but the first is a splice.
+struct Writer {
+    engine: Engine,
+    shard: TestShard,
+    counter: u64,
+}
+
+impl Writer {
+    fn new() -> Writer {
+        let (mut engine, mut shard) = setup();
+        let first = register(1, "value");
+        write(&mut engine, shard.append("=k", merge("=k", None, first.clone(), first)));
+        Writer { engine, shard, counter: 1 }
+    }
+
+    /// Starts the next write. Also returns whether it logs a splice.
+    fn start(&mut self) -> (WalWrite, bool) {
+        self.counter += 1;
+        let mutation = spliced("=k", &register(self.counter - 1, "value"), &register(self.counter, "value"));
+        self.engine.append(self.shard.append("=k", mutation));
+        let write = self.engine.next_write(|| SegmentSalt(7)).unwrap();
+        (write, self.engine.writing().1[0].splice().is_some())
+    }
+
+    fn logs_splice(&mut self) -> bool {
+        let (write, is_spliced) = self.start();
+        self.engine.on_written(write);
+        is_spliced
+    }
+}
+
+#[test]
+fn first_write_after_a_flush_is_logged_whole() {
+    let mut writer = Writer::new();
+    assert!(writer.logs_splice());
+    flush_all(&mut writer.engine);
+    assert_eq!([writer.logs_splice(), writer.logs_splice()], [false, true]);
+}
+
+#[test]
+fn flush_waits_for_a_splice_in_flight_but_not_for_the_next() {
+    let mut writer = Writer::new();
+    let (write, is_spliced) = writer.start();
+    writer.engine.checkpoint();
+    assert!(is_spliced && writer.engine.next_flush(NOW).is_none());
+    writer.engine.on_written(write);
+
+    let (_write, is_spliced) = writer.start();
+    assert!(!is_spliced && writer.engine.next_flush(NOW).is_some());
+}

@@ -57,7 +57,7 @@ struct HedgeState {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct HedgePlan {
     /// Slow or unresponsive replicas, which should not be tried first. Empty if all replicas are slow.
-    pub avoided: SmallVec<[NodeId; 3]>,
+    pub avoided: SmallVec<NodeId, 3>,
     /// An avoided replica that is due for a probe.
     pub probe: Option<NodeId>,
     /// The hedge delay, or `None` if the request must not be hedged.
@@ -235,7 +235,7 @@ impl HedgeState {
     fn plan(
         &mut self,
         request: &ClientRequest,
-        replicas: SmallVec<[NodeId; 3]>,
+        replicas: SmallVec<NodeId, 3>,
         network_time: Duration,
         time_left: Duration,
         now: Micros,

@@ -101,10 +101,10 @@ impl Topology {
         &self,
         partition: Partition,
         rtt: impl Fn(Target) -> Option<Duration>,
-    ) -> SmallVec<[Target; 3]> {
+    ) -> SmallVec<Target, 3> {
         let live = self.replicas(partition).filter(|replica| self.is_up(replica.node));
         let distance = |replica| Distance::new(rtt(replica).unwrap_or_default(), Proximity::default());
-        let mut replicas: SmallVec<[_; 3]> = live.map(|replica| (distance(replica), replica)).collect();
+        let mut replicas: SmallVec<_, 3> = live.map(|replica| (distance(replica), replica)).collect();
         replicas.sort_by_key(|(distance, _)| *distance);
         replicas.into_iter().map(|(_, replica)| replica).collect()
     }

@@ -125,7 +125,7 @@ impl RoutingTable {
     }
 
     /// Returns the available replicas of a partition, nearest first.
-    fn nearest_replicas(&self, topology: &Topology, partition: Partition) -> SmallVec<[Target; 3]> {
+    fn nearest_replicas(&self, topology: &Topology, partition: Partition) -> SmallVec<Target, 3> {
         let mut replicas = topology.nearest_replicas(partition, |replica| self.rtt(replica));
         replicas.retain(|replica| !self.backoff_until.contains_key(&replica.node));
         replicas
@@ -156,7 +156,7 @@ impl RoutingTable {
     /// which a write may need twice. The path between two replicas is assumed to lead through this client. Replicas
     /// in `outside` take no part in the request.
     pub(super) fn network_time(&self, request: &ClientRequest, outside: &[NodeId]) -> Duration {
-        let mut rtts = SmallVec::<[Duration; 3]>::new();
+        let mut rtts = SmallVec::<Duration, 3>::new();
         if let Some((topology, partition)) = self.routing_partition(request) {
             // A region without a replica uses those of the others.
             let has_inside = topology.replicas(partition).any(|replica| !outside.contains(&replica.node));

@@ -355,7 +355,7 @@ impl fmt::Debug for Dot {
 
 /// A list of version ids, which dereferences to a slice. A list of one needs no allocation.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct DotList(SmallVec<[Dot; 1]>);
+pub struct DotList(SmallVec<Dot, 1>);
 
 impl DotList {
     /// Removes all ids.

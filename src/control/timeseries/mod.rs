@@ -100,7 +100,7 @@ pub async fn record(
             changed = snapshots.changed() => {
                 if changed.is_err() {
                     // The node is shutting down.
-                    return std::future::pending().await;
+                    std::future::pending::<()>().await;
                 }
                 let view = snapshots.borrow().view.clone();
                 let summary = view.map(|view| ClusterSummary::of(&view, previous.as_ref()));

@@ -24,7 +24,7 @@ use sloop_wire::codec::{Reader, put_varint};
 use sloop_wire::limits::{MAX_CLOCK_ENTRIES, MAX_CONTEXT_BYTES, MAX_SIBLINGS};
 use sloop_wire::message::ContextError;
 use sloop_wire::types::{ActorId, Dot, Key, WallTime};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::encoding::{get_removals, put_removals};
 use super::{CausalHistory, DotRange, OperationHash, Removals, ReplacedRetry, VersionSet};
@@ -105,7 +105,7 @@ pub struct Context {
     /// The highest logical time of the versions that the client has read.
     pub(super) logical_time: u64,
     /// The operations that created those versions.
-    pub(super) visible: SmallVec<[VisibleOperation; 1]>,
+    pub(super) visible: SmallVec<VisibleOperation, 1>,
     /// Dots that a read with the context waits for, but that a write with it does not replace.
     pub(super) awaited: Box<[Dot]>,
     /// What a write with the context leaves in place of the sums and the TTL that were read. `None` if that did not fit
@@ -198,7 +198,7 @@ impl Context {
             history.insert(DotRange::single(*duplicate));
         }
         let history = fit_in_token(&history, duplicates).into_owned();
-        let visible = smallvec![VisibleOperation { operation, is_retry: true }];
+        let visible = SmallVec::inline([VisibleOperation { operation, is_retry: true }]);
         Context { history, logical_time, visible, awaited: Box::default(), removals, last_write }
     }
 

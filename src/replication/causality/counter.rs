@@ -25,7 +25,7 @@ const FORMAT: u8 = 4;
 
 /// The merged versions of a counter field, as entries in the order of their ids.
 #[derive(Debug, Default)]
-pub(super) struct Counter(SmallVec<[(EntryId, Entry); 4]>);
+pub(super) struct Counter(SmallVec<(EntryId, Entry), 4>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct EntryId {

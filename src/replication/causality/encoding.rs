@@ -166,7 +166,7 @@ pub fn get_versions(from: &mut Reader) -> Result<VersionSet> {
         get_history(from, &mut history)?;
     }
     let count = from.checked_count("versions", header / 2, UNLIMITED, MIN_VERSION_BYTES)?;
-    let mut versions: SmallVec<[Version; 1]> = SmallVec::with_capacity(count);
+    let mut versions: SmallVec<Version, 1> = SmallVec::with_capacity(count);
     for _ in 0..count {
         versions.push(get_version(from)?);
     }

@@ -120,7 +120,7 @@ impl VersionSet {
         let has_sums = cluster_version >= ClusterVersion::FIFTH;
         let removals = Removals::after_expiry(&self.versions, expired_at);
         let mut scan = Scan { actor: first.actor, written_at, later, has_sums, expiries, removals, removed: vec![] };
-        let mut versions: SmallVec<[Version; 1]> = SmallVec::with_capacity(self.versions.len() + targets.len() + 2);
+        let mut versions: SmallVec<Version, 1> = SmallVec::with_capacity(self.versions.len() + targets.len() + 2);
         let mut replaced = VersionSet { history: self.history.clone(), ..VersionSet::default() };
         let mut keeps_later = false;
         let mut last_logical_time = 0;

@@ -26,7 +26,7 @@ use crate::limits::MAX_REPLACED_OPERATIONS;
 #[derive(PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct CausalHistory {
     /// A key with three replicas usually has three ranges.
-    ranges: SmallVec<[DotRange; 3]>,
+    ranges: SmallVec<DotRange, 3>,
     replaced: Box<[ReplacedRetry]>,
 }
 
@@ -54,7 +54,7 @@ pub struct DotRange {
 /// histories.
 impl Clone for CausalHistory {
     fn clone(&self) -> CausalHistory {
-        CausalHistory { ranges: SmallVec::from_slice(&self.ranges), replaced: self.replaced.clone() }
+        CausalHistory { ranges: self.ranges[..].into(), replaced: self.replaced.clone() }
     }
 }
 

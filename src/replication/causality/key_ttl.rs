@@ -51,7 +51,7 @@ pub struct RemovedTtl {
 /// their generation only by having seen a [`RemovedTtl`].
 const GENERATION: u64 = 1 << 32;
 
-type Lifetimes = SmallVec<[KeyTtl; 2]>;
+type Lifetimes = SmallVec<KeyTtl, 2>;
 
 /// When the fields of a key expire.
 #[derive(Debug, Default)]

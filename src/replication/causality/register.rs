@@ -155,7 +155,7 @@ impl Register {
         let extras = VersionExtras { expires_at, register: Some(Box::new(self)), ..VersionExtras::default() };
         let version = Version { dot, value, written_at, logical_time: 0, extras: Some(Box::new(extras)) };
         let history = CausalHistory::from_iter([DotRange::up_to(dot)]);
-        VersionSet { history, versions: SmallVec::from_buf([version]).into(), omitted_bytes: 0 }
+        VersionSet { history, versions: SmallVec::inline([version]).into(), omitted_bytes: 0 }
     }
 }
 

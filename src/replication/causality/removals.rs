@@ -151,7 +151,7 @@ impl Removals {
     }
 
     /// Makes `versions` store exactly these removals. Returns a [draft](Version::draft) if that needs a new version.
-    pub(super) fn replace_in(self, versions: &mut SmallVec<[Version; 1]>, written_at: WallTime) -> Option<Version> {
+    pub(super) fn replace_in(self, versions: &mut SmallVec<Version, 1>, written_at: WallTime) -> Option<Version> {
         let stored = versions.iter().filter_map(Version::removals);
         if stored.eq(Some(&self).filter(|removals| !removals.is_empty())) {
             return None;
@@ -168,7 +168,7 @@ impl Removals {
 }
 
 /// Returns the ids of the sums among `versions`, sorted.
-fn sum_ids(versions: &[Version]) -> SmallVec<[SumId; 8]> {
+fn sum_ids(versions: &[Version]) -> SmallVec<SumId, 8> {
     let mut ids = SmallVec::from_iter(versions.iter().filter_map(|version| Some(version.floor()?.id())));
     ids.sort_unstable();
     ids

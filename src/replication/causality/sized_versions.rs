@@ -13,7 +13,7 @@ use super::Version;
 /// the size of a write, so it is computed once. Any mutable access resets it.
 #[derive(Default)]
 pub(super) struct SizedVersions {
-    versions: SmallVec<[Version; 1]>,
+    versions: SmallVec<Version, 1>,
     /// The result of [`SizedVersions::bytes`], or 0 if it is unknown. It is atomic because threads share version sets.
     bytes: AtomicUsize,
 }
@@ -35,15 +35,15 @@ impl SizedVersions {
     }
 }
 
-impl From<SmallVec<[Version; 1]>> for SizedVersions {
+impl From<SmallVec<Version, 1>> for SizedVersions {
     #[inline]
-    fn from(versions: SmallVec<[Version; 1]>) -> SizedVersions {
+    fn from(versions: SmallVec<Version, 1>) -> SizedVersions {
         SizedVersions { versions, bytes: AtomicUsize::new(0) }
     }
 }
 
 impl Deref for SizedVersions {
-    type Target = SmallVec<[Version; 1]>;
+    type Target = SmallVec<Version, 1>;
 
     #[inline]
     fn deref(&self) -> &Self::Target {
@@ -93,7 +93,6 @@ impl fmt::Debug for SizedVersions {
 #[cfg(test)]
 mod tests {
     use sloop_wire::types::{Dot, Value, WallTime};
-    use smallvec::smallvec;
 
     use super::*;
 
@@ -101,7 +100,7 @@ mod tests {
     fn size_follows_changes() {
         let value = Some(Value::new("value").unwrap());
         let version = Version { dot: Dot::NONE, value, written_at: WallTime(0), logical_time: 0, extras: None };
-        let mut list = SizedVersions { versions: smallvec![version.clone()], ..SizedVersions::default() };
+        let mut list = SizedVersions { versions: [version.clone()].into(), ..SizedVersions::default() };
         let unmeasured = list.clone();
         assert_eq!(list.bytes(), version.bytes());
         assert_eq!(list, unmeasured);

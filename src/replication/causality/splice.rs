@@ -160,7 +160,7 @@ fn compare(old: &[u8], range: Range<usize>, new: Bytes, depth: u32, pieces: &mut
 const BLOCK_BYTES: usize = 256;
 
 fn common_start(a: &[u8], b: &[u8]) -> usize {
-    let blocks = a.chunks_exact(BLOCK_BYTES).zip(b.chunks_exact(BLOCK_BYTES));
+    let blocks = a.as_chunks::<BLOCK_BYTES>().0.iter().zip(b.as_chunks::<BLOCK_BYTES>().0);
     let equal = BLOCK_BYTES * blocks.take_while(|(a, b)| a == b).count();
     equal + a[equal..].iter().zip(&b[equal..]).take_while(|(a, b)| a == b).count()
 }

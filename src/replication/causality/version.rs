@@ -35,7 +35,7 @@ pub struct VersionExtras {
     /// retry needs this to tell whether the write was degraded.
     pub replicas_read: u8,
     /// The operations that this version replaced, either through the writer's context or at its coordinator.
-    pub replaced: SmallVec<[OperationHash; 1]>,
+    pub replaced: SmallVec<OperationHash, 1>,
     /// For the version of a linearizable key: its Paxos state.
     pub register: Option<Box<Register>>,
     /// The field whose value this is. Such a version has no operation.

@@ -51,7 +51,7 @@ impl VersionSet {
     /// [`InvalidVersionSet`] if the parts violate an invariant.
     pub fn new(
         history: CausalHistory,
-        versions: impl Into<SmallVec<[Version; 1]>>,
+        versions: impl Into<SmallVec<Version, 1>>,
     ) -> Result<VersionSet, InvalidVersionSet> {
         let versions = versions.into();
         if let Some(pair) = versions.windows(2).find(|pair| pair[0].dot >= pair[1].dot) {
@@ -160,8 +160,7 @@ impl VersionSet {
 
     /// Returns the context of a client that has read only the versions for which `is_seen` holds.
     pub fn partial_context(&self, is_seen: impl Fn(&Version) -> bool) -> Context {
-        let versions: SmallVec<[Version; 1]> =
-            self.versions.iter().filter(|version| is_seen(version)).cloned().collect();
+        let versions: SmallVec<Version, 1> = self.versions.iter().filter(|version| is_seen(version)).cloned().collect();
         let history = versions.iter().map(|version| DotRange::single(version.dot)).collect();
         VersionSet { history, versions: versions.into(), omitted_bytes: 0 }.context()
     }
@@ -189,7 +188,7 @@ impl VersionSet {
 
     /// Returns the operations that created the versions.
     #[inline(always)]
-    fn operations(&self) -> SmallVec<[VisibleOperation; 1]> {
+    fn operations(&self) -> SmallVec<VisibleOperation, 1> {
         let mut visible = SmallVec::new();
         for version in &self.versions {
             if let Some(operation) = version.operation() {
@@ -399,12 +398,12 @@ impl VersionSet {
 
     /// Returns the operations that were replaced by merging `incoming` into `before`, which resulted in `self`.
     /// `before` is `None` if it is unknown.
-    pub fn replacements(&self, incoming: &VersionSet, before: Option<&VersionSet>) -> SmallVec<[Replacement; 1]> {
+    pub fn replacements(&self, incoming: &VersionSet, before: Option<&VersionSet>) -> SmallVec<Replacement, 1> {
         let has_extras = |versions: &VersionSet| versions.versions.iter().any(|version| version.extras.is_some());
         if !has_extras(incoming) && !before.is_some_and(has_extras) {
             return SmallVec::new();
         }
-        let mut all = SmallVec::<[Replacement; 1]>::new();
+        let mut all = SmallVec::<Replacement, 1>::new();
         let replacing = incoming.versions.iter().filter(|version| !version.replaced().is_empty());
         for version in replacing.filter(|version| before.is_none_or(|before| !before.contains(version.dot))) {
             for &operation in version.replaced() {
@@ -428,7 +427,7 @@ impl VersionSet {
     }
 
     /// Returns the versions of both sides, sorted by dot, except those that the other side has replaced.
-    fn surviving_versions(&self, other: &VersionSet) -> SmallVec<[Version; 1]> {
+    fn surviving_versions(&self, other: &VersionSet) -> SmallVec<Version, 1> {
         let mut ours = self.versions.iter().peekable();
         let mut theirs = other.versions.iter().peekable();
         let mut survivors = SmallVec::new();

@@ -93,7 +93,7 @@ impl VersionSet {
             Supersedes::Seen(context) => context,
         };
         let logical_time = seen.logical_time.saturating_add(step);
-        let visible: SmallVec<[OperationHash; 1]> = seen.visible.iter().map(|visible| visible.operation).collect();
+        let visible: SmallVec<OperationHash, 1> = seen.visible.iter().map(|visible| visible.operation).collect();
         let mut history = seen.into_history(logical_time);
         let replaced = self.replaced_operations(&history, visible);
         let is_duplicate = |stored: &&Version| stored.operation().is_some_and(|one| replaced.contains(&one.hash()));
@@ -108,7 +108,7 @@ impl VersionSet {
                 .boxed();
         let is_put = value.is_some();
         let version = Version { dot, value, written_at, logical_time, extras };
-        let mut delta = VersionSet { history, versions: SmallVec::from_buf([version]).into(), omitted_bytes: 0 };
+        let mut delta = VersionSet { history, versions: SmallVec::inline([version]).into(), omitted_bytes: 0 };
         // Fast path: most writes have seen all stored versions, so their delta is the new state.
         let replaces_all =
             delta.supersedes(self) && !delta.versions.iter().any(|version| is_replaced(&delta.history, version));
@@ -139,8 +139,8 @@ impl VersionSet {
     fn replaced_operations(
         &self,
         history: &CausalHistory,
-        mut visible: SmallVec<[OperationHash; 1]>,
-    ) -> SmallVec<[OperationHash; 1]> {
+        mut visible: SmallVec<OperationHash, 1>,
+    ) -> SmallVec<OperationHash, 1> {
         for stored in &self.versions {
             if let Some(operation) = stored.operation()
                 && visible.last() != Some(&operation.hash())

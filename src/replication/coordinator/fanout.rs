@@ -25,9 +25,9 @@ pub(super) struct Fanout {
     /// Whether those replicas have become candidates nevertheless.
     has_left_region: bool,
     /// Remote replicas that have not been asked yet, best first.
-    pub(super) candidates: SmallVec<[NodeId; 3]>,
+    pub(super) candidates: SmallVec<NodeId, 3>,
     /// Remote replicas that have been asked and have not responded.
-    pub(super) in_flight: SmallVec<[NodeId; 3]>,
+    pub(super) in_flight: SmallVec<NodeId, 3>,
     /// The replica that received the most recent hedged request.
     pub(super) hedged_to: Option<NodeId>,
     /// The round trip to the farthest replica that has been asked, or else to the first candidate.
@@ -159,7 +159,7 @@ fn rank_remote_replicas(
     state: &ShardState,
     partition: Partition,
     is_eligible: impl Fn(NodeId) -> bool,
-) -> SmallVec<[(Rank, NodeId); 3]> {
+) -> SmallVec<(Rank, NodeId), 3> {
     let View { me, layout, .. } = &*state.view;
     let mut ranked = SmallVec::new();
     for replica in layout.replicas(partition) {

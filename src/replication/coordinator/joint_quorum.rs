@@ -15,7 +15,7 @@ use super::write_spec::WriteSpec;
 use crate::quorum::{Quorum, QuorumStatus, Quorums};
 use crate::ring::{Layout, View};
 
-pub(super) type Nodes = SmallVec<[NodeId; 3]>;
+pub(super) type Nodes = SmallVec<NodeId, 3>;
 
 /// The acknowledgements of one write, counted separately for each layout.
 #[derive(Debug)]
@@ -29,8 +29,8 @@ pub(super) struct JointQuorum {
     /// Whether no fallback counts. A strict write uses one only to reach a second zone.
     pub(super) is_strict: bool,
     /// One entry per remote replica. Entries that are stored or in flight are kept if their replica leaves the layout.
-    writes: SmallVec<[ReplicaWrite; 2]>,
-    layouts: SmallVec<[LayoutQuorum; 1]>,
+    writes: SmallVec<ReplicaWrite, 2>,
+    layouts: SmallVec<LayoutQuorum, 1>,
 }
 
 /// The progress of the write to one replica.
@@ -59,7 +59,7 @@ pub(super) enum WriteStatus {
 struct LayoutQuorum {
     replicas: Nodes,
     /// The replicas that do not count, because they are outside a local quorum.
-    outside: SmallVec<[NodeId; 4]>,
+    outside: SmallVec<NodeId, 4>,
     /// The quorum before any node has responded.
     initial: Quorum,
 }

@@ -42,7 +42,7 @@ use crate::state::verdict::Verdict;
 pub(super) struct Listing {
     request: ListKeys,
     pub(super) fanout: Fanout,
-    pages: SmallVec<[ReplicaPage; 3]>,
+    pages: SmallVec<ReplicaPage, 3>,
     /// The nodes, including this one, that have been asked and have not responded.
     awaited: Nodes,
     /// The nodes that have returned a page.

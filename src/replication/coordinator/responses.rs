@@ -10,7 +10,7 @@ use crate::state::key_queues::{KeyVersions, are_in_sync};
 
 /// Each replica's versions of the key, in order of arrival.
 #[derive(Debug, Default)]
-pub(super) struct Responses(SmallVec<[(NodeId, KeyVersions); 3]>);
+pub(super) struct Responses(SmallVec<(NodeId, KeyVersions), 3>);
 
 impl Responses {
     pub(super) fn push(&mut self, replica: NodeId, versions: KeyVersions) {

@@ -46,7 +46,7 @@ struct Coverage<'a> {
     age: Option<Duration>,
 }
 
-type PerReplica<T> = SmallVec<[T; 6]>;
+type PerReplica<T> = SmallVec<T, 6>;
 
 /// Returns whether a read that has requested this quorum uses a local one, in a cluster with several regions.
 pub(super) fn asks_for_local_quorum(state: &ShardState, requested: u8) -> bool {

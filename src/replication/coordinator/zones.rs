@@ -23,7 +23,7 @@ const MAX_PENDING_PER_ZONE: usize = 2;
 pub(super) struct ZoneSpread {
     partition: Partition,
     /// The RPCs in flight, each as a replica and the node that stores the write for it.
-    pending: SmallVec<[(NodeId, NodeId); 2]>,
+    pending: SmallVec<(NodeId, NodeId), 2>,
     /// Unlike the quorum, this includes a replica that responds after its fallback.
     stored: Nodes,
     /// When the write started to wait for a second zone, and when it gives up.
@@ -63,7 +63,7 @@ impl ZoneSpread {
 
     /// Returns the number of zones in which the write is durable.
     pub(super) fn count(&self, view: &View, is_locally_durable: bool) -> u8 {
-        let mut zones: SmallVec<[&str; 4]> = SmallVec::new();
+        let mut zones: SmallVec<&str, 4> = SmallVec::new();
         for node in self.stored.iter().copied().chain(is_locally_durable.then_some(view.me)) {
             let zone = view.zone_of(node);
             // The zone of a node that has left the layout is unknown, and may be that of another copy.

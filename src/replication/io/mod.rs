@@ -234,7 +234,7 @@ pub enum Mutation {
         splice: Option<Arc<Splice>>,
         /// The operations that the merge replaced, for the store. The WAL omits them, since they follow from
         /// `incoming`.
-        replaced: SmallVec<[Replacement; 1]>,
+        replaced: SmallVec<Replacement, 1>,
         leaf_delta: LeafDelta,
         /// Whether the record only copies the key to a replica that is being filled, or only its replaced operations.
         /// The change log omits it.

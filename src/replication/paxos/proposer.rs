@@ -64,7 +64,7 @@ struct ActiveKey {
     ballot: Option<Ballot>,
     round: Option<Round>,
     /// The batch of the next round.
-    queue: SmallVec<[Requester; 1]>,
+    queue: SmallVec<Requester, 1>,
     /// Whether that round has to run even with an empty batch.
     needs_round: bool,
     /// The puts that wait until the key has no value, in order.
@@ -80,7 +80,7 @@ struct Round {
     ballot: Ballot,
     phase: Phase,
     /// The batch, until it has been applied.
-    requests: SmallVec<[Requester; 1]>,
+    requests: SmallVec<Requester, 1>,
     /// The replies that are sent if the round succeeds.
     replies: Replies,
     /// The votes of the prepare, once it has succeeded.
@@ -91,7 +91,7 @@ struct Round {
     time_upper_bound: WallTime,
 }
 
-type Replies = SmallVec<[(Requester, Outcome); 1]>;
+type Replies = SmallVec<(Requester, Outcome), 1>;
 
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "every round has a tracker, and a box would allocate")]

@@ -218,7 +218,7 @@ impl Read {
 
     fn select_replicas(&mut self, state: &ShardState) {
         let others = state.view.layout.replicas(self.partition).filter(|node| *node != state.view.me);
-        let mut ranked: SmallVec<[_; 3]> = others.map(|node| (state.rank(self.partition, node), node)).collect();
+        let mut ranked: SmallVec<_, 3> = others.map(|node| (state.rank(self.partition, node), node)).collect();
         ranked.retain(|(_, node)| state.verdict(self.partition, *node) < Verdict::Silent);
         ranked.sort_unstable_by_key(|ranked| Reverse(*ranked));
         self.unasked = ranked.iter().map(|(_, node)| *node).collect();

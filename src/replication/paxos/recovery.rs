@@ -432,5 +432,5 @@ fn is_removed(state: &ShardState, node: NodeId) -> bool {
 
 /// Whether this node and `others` form a quorum.
 fn is_majority_with(state: &ShardState, partition: Partition, others: impl Iterator<Item = NodeId>) -> bool {
-    state.is_majority(partition, &others.chain([state.view.me]).collect::<SmallVec<[_; 8]>>())
+    state.is_majority(partition, &others.chain([state.view.me]).collect::<SmallVec<_, 8>>())
 }

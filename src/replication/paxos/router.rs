@@ -523,7 +523,7 @@ fn candidates(state: &ShardState, partition: Partition, requester: Requester, is
         (true, true) => replicas[position..].rotate_left(1),
         (false, true) if is_second_hop => replicas.clear(),
         (false, true) => replicas.truncate(position + 1),
-        (false, false) => replicas = Nodes::from_slice(&[view.me]),
+        (false, false) => replicas = Nodes::inline([view.me]),
     }
     replicas
 }

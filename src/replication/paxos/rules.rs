@@ -13,7 +13,7 @@ use crate::state::ShardState;
 use crate::state::continuations::VoterStanding;
 
 /// A few nodes: at most the replicas of a partition in two layouts.
-pub(crate) type Nodes = SmallVec<[NodeId; 4]>;
+pub(crate) type Nodes = SmallVec<NodeId, 4>;
 
 impl ShardState {
     /// Returns the epoch, which is the most significant part of a ballot: twice the number of the newest layout, minus

@@ -35,7 +35,7 @@ impl QuorumTracker {
     /// ones that complete a majority.
     pub(super) fn start(state: &mut ShardState, round: RoundId, partition: Partition, request: Vote) -> QuorumTracker {
         let me = state.view.me;
-        let awaited = Nodes::from_slice(&[me]);
+        let awaited = Nodes::inline([me]);
         let is_bulk = request.register().is_some_and(|register| register.bytes() >= MIN_BULK_VALUE_BYTES);
         let mut tracker = QuorumTracker {
             request,

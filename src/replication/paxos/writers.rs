@@ -48,7 +48,7 @@ pub(super) struct Writers {
 #[derive(Debug, Default)]
 struct KeyWriters {
     count: usize,
-    idle: SmallVec<[u64; 1]>,
+    idle: SmallVec<u64, 1>,
 }
 
 impl Writers {

@@ -285,7 +285,7 @@ impl View {
 
     /// Returns the replicas of a partition that do not count towards a local quorum: those in other regions, provided
     /// that this node's region has a replica.
-    pub fn outside_local_quorum(&self, layout: &Layout, partition: Partition) -> SmallVec<[NodeId; 4]> {
+    pub fn outside_local_quorum(&self, layout: &Layout, partition: Partition) -> SmallVec<NodeId, 4> {
         let mut outside = SmallVec::new();
         if layout.has_several_regions() {
             outside.extend(layout.replicas(partition).filter(|replica| !self.is_in_local_region(layout, *replica)));

@@ -23,7 +23,7 @@ pub(crate) fn age(proof: Now, now: Now) -> Duration {
 }
 
 /// The latest proofs for the other replicas of one partition.
-pub(crate) type Proofs = SmallVec<[(NodeId, Now); 2]>;
+pub(crate) type Proofs = SmallVec<(NodeId, Now), 2>;
 
 /// The latest proof for each partition and peer.
 #[derive(Debug, Default)]

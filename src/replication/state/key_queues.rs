@@ -344,7 +344,7 @@ impl ShardState {
     pub(crate) fn retain_unrecorded(
         &self,
         key: &Key,
-        replaced: &mut SmallVec<[Replacement; 1]>,
+        replaced: &mut SmallVec<Replacement, 1>,
         before: Option<&VersionSet>,
         after: &VersionSet,
     ) {
@@ -390,11 +390,11 @@ impl ShardState {
         key: &Key,
         versions: &'a VersionSet,
         replaced: &[Replacement],
-    ) -> SmallVec<[(&'a Version, u64); 1]> {
+    ) -> SmallVec<(&'a Version, u64), 1> {
         if versions.as_slice().len() == 1 {
             return SmallVec::new();
         }
-        let mut outdated = SmallVec::<[_; 1]>::new();
+        let mut outdated = SmallVec::<_, 1>::new();
         for version in versions.as_slice() {
             let Some(operation) = version.operation().map(Operation::hash) else { continue };
             let given = replaced.iter().filter(|r| r.operation == operation).map(|r| r.logical_time).max();
@@ -469,7 +469,7 @@ impl ShardState {
 
     /// Does the checks of [`ShardState::merge`] for a key that this shard does not have. Returns the operations that
     /// `versions` replaced, or `None` if the versions cannot be stored as they are and have to be merged.
-    pub(crate) fn prepare_ingest(&mut self, key: &Key, versions: &VersionSet) -> Option<SmallVec<[Replacement; 1]>> {
+    pub(crate) fn prepare_ingest(&mut self, key: &Key, versions: &VersionSet) -> Option<SmallVec<Replacement, 1>> {
         self.detect_rollback(versions);
         let mut replaced = versions.replacements(versions, None);
         self.retain_unrecorded(key, &mut replaced, None, versions);

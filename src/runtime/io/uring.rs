@@ -20,7 +20,7 @@ use glommio::timer::Timer;
 use glommio::{GlommioError, LocalExecutor, LocalExecutorBuilder};
 use rustix::fs::OFlags;
 use sloop_wire::types::CoreId;
-use socket2::SockRef;
+use socket2_raw::SockRef;
 use tokio::sync::oneshot;
 
 use super::probe::{self, UringError};

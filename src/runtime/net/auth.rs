@@ -454,7 +454,7 @@ mod tests {
     fn acl_is_enforced_and_denials_are_counted() {
         let denied = Arc::new(AtomicU64::new(0));
         let count = |name: &str| match name {
-            "shop" => Counter::from_arc(Arc::clone(&denied)),
+            "shop" => Counter::from_arc(denied.clone()),
             _ => Counter::noop(),
         };
         let authenticator = Authenticator::new([grant("shop", "read", &["cart:", "user:"])], None, count);

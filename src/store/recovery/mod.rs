@@ -179,7 +179,7 @@ where
         key: &Key,
         incoming: &VersionSet,
         leaf_delta: LeafDelta,
-    ) -> Result<(VersionSet, SmallVec<[Replacement; 1]>), RecoveryError> {
+    ) -> Result<(VersionSet, SmallVec<Replacement, 1>), RecoveryError> {
         let before = self.versions_of(key)?;
         let merged = before.as_ref().map_or_else(|| incoming.clone(), |before| before.join(incoming));
         if LeafDelta::between(key, before.as_deref(), Some(&merged)) != leaf_delta {

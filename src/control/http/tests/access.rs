@@ -21,7 +21,7 @@ fn node(tokens: &[(&str, &str, &str)]) -> (NodeContext, Arc<AtomicU64>) {
         prefixes: if prefix.is_empty() { vec![] } else { vec![prefix.as_bytes().to_vec()] },
     };
     let denied = Arc::new(AtomicU64::new(0));
-    let authenticator = Authenticator::new(tokens.iter().map(grant), None, |_| Counter::from_arc(Arc::clone(&denied)));
+    let authenticator = Authenticator::new(tokens.iter().map(grant), None, |_| Counter::from_arc(denied.clone()));
     let admin_commands = fake_membership(|_| Ok(Box::new(plan())));
     (NodeContext { authenticator: watch::channel(authenticator).1, admin_commands, ..testing::node(None).0 }, denied)
 }

@@ -15,7 +15,6 @@ use sloop_wire::message::{
 };
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
-use smallvec::smallvec;
 
 use super::*;
 use crate::causality::{
@@ -722,7 +721,7 @@ fn stored() -> Vec<Sample> {
         operation: Some(operation()),
         is_retry: true,
         replicas_read: 2,
-        replaced: smallvec![OperationHash(0x1234), OperationHash(0x5678)],
+        replaced: [OperationHash(0x1234), OperationHash(0x5678)].into(),
         ..VersionExtras::default()
     };
     let full = Version {

@@ -185,8 +185,8 @@ fn leaving_node_hands_off_a_late_write() {
 fn departure_needs_confirmation_from_a_remaining_member() {
     for seed in SEEDS {
         let mut world = with_leaving_nodes(seed, 6);
-        for index in 3..6 {
-            world.nodes[index].has_data = false;
+        for node in &mut world.nodes[3..6] {
+            node.has_data = false;
         }
         world.isolated = (0..3).collect();
         world.run(seconds(5));

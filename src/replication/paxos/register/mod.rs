@@ -542,7 +542,7 @@ fn evict_results(register: &mut Register, now: WallTime, steady_for: Duration) {
     // A number that is ahead of the clock stays for longer, since evicting it would lock out other writers.
     let recency = |result: &OperationResult| (micros(result.decided_at).max(result.number), result.writer);
     let numbered = register.results.iter().filter(|result| result.number > 0);
-    let mut newest_first: SmallVec<[_; 16]> = numbered.map(recency).collect();
+    let mut newest_first: SmallVec<_, 16> = numbered.map(recency).collect();
     newest_first.sort_unstable_by_key(|recency| Reverse(*recency));
     let first_evicted = newest_first.into_iter().enumerate().find(|(index, (time, _))| {
         let age = Duration::from_micros(micros(now).saturating_sub(*time)).min(steady_for);

@@ -32,7 +32,7 @@ impl ShardState {
             return Duration::ZERO;
         }
         let up = self.view.layout.replicas(partition).filter(|replica| self.view.is_up(*replica));
-        let mut rtts: SmallVec<[Duration; 3]> = up.map(|replica| self.rtt_between(coordinator, replica)).collect();
+        let mut rtts: SmallVec<Duration, 3> = up.map(|replica| self.rtt_between(coordinator, replica)).collect();
         rtts.sort_unstable();
         with_jitter(rtts.into_iter().take(count.into()).max().unwrap_or_default())
     }

@@ -215,7 +215,7 @@ impl<'a> Entry<'a> {
     /// Calls `read` with a copy of a byte range of the slot.
     fn with_bytes<T>(self, range: Range<usize>, read: impl FnOnce(&[u8]) -> T) -> T {
         let words = &self.words[range.start / WORD..range.end.div_ceil(WORD)];
-        let mut copy = SmallVec::<[[u8; WORD]; 32]>::with_capacity(words.len());
+        let mut copy = SmallVec::<[u8; WORD], 32>::with_capacity(words.len());
         copy.extend(words.iter().map(|word| word.load(Relaxed).to_le_bytes()));
         read(&copy.as_flattened()[range.start % WORD..][..range.len()])
     }

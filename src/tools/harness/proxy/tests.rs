@@ -91,7 +91,10 @@ fn delayed_frames_are_reordered_but_arrive_once() {
     assert_eq!(BTreeSet::from_iter(&ids).len() as u64, FRAMES, "each frame arrives once");
     assert!(!ids.is_sorted(), "no frame was overtaken");
     assert!((1..FRAMES / 4).contains(&proxy.delayed_frames()), "{} frames were delayed", proxy.delayed_frames());
-    assert_eq!(proxy.traffic(&[0x20..=0x20]), Traffic { frames: FRAMES, bytes: sent.len() as u64 });
+    assert_eq!(
+        proxy.traffic(std::slice::from_ref(&(0x20..=0x20))),
+        Traffic { frames: FRAMES, bytes: sent.len() as u64 }
+    );
     assert_eq!(proxy.traffic(&[0x00..=0x1f, 0x21..=0xff]).frames, 0);
 }
 

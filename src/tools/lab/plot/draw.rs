@@ -140,7 +140,7 @@ fn downscale(supersampled: &[u8], width: usize, factor: usize) -> (usize, Vec<u8
     for rows in supersampled.chunks_exact(width * 3 * factor) {
         let mut sums = vec![0u32; new_width * 3];
         for row in rows.chunks_exact(width * 3) {
-            for (pixel, sums) in row.chunks_exact(3 * factor).zip(sums.chunks_exact_mut(3)) {
+            for (pixel, sums) in row.chunks_exact(3 * factor).zip(sums.as_chunks_mut::<3>().0) {
                 for (i, value) in pixel.iter().enumerate() {
                     sums[i % 3] += u32::from(*value);
                 }

@@ -81,10 +81,10 @@ def prepare(options: argparse.Namespace) -> None:
 
 def main(name, options, measure, report):
     """Calls `measure(workspace, options, results)` and then `report(results)`, and cleans up however they end."""
-    if sys.version_info < (3, 11):
-        sys.exit(f"this script needs Python 3.11 or later, but this is {platform.python_version()}")
+    if sys.version_info < (3, 15):
+        sys.exit(f"this script needs Python 3.15 or later, but this is {platform.python_version()}")
     if not importlib.util.find_spec("matplotlib"):
-        sys.exit("the plots need matplotlib: install it with pip, or the Debian package python3-matplotlib")
+        sys.exit("the plots need matplotlib: install it with pip")
     results = Results(options.output / f"{name}.json")
     options.rounds = options.rounds or (1 if options.quick else 3)
     if options.report:
@@ -215,7 +215,7 @@ class Cluster:
         for pid in self.pids:
             try:
                 kib += int(Path(f"/proc/{pid}/status").read_text().split("VmRSS:")[1].split()[0])
-            except (FileNotFoundError, IndexError):
+            except FileNotFoundError, IndexError:
                 sys.exit(f"a node of {self.name} has died (process {pid})")
         return kib / 1024
 

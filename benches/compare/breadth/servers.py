@@ -70,7 +70,7 @@ class Nodes:
             for file in Path(f"/proc/{process.pid}/task").glob("*/schedstat"):
                 try:
                     nanoseconds = max(nanoseconds, int(file.read_text().split()[0]))
-                except (FileNotFoundError, ProcessLookupError):
+                except FileNotFoundError, ProcessLookupError:
                     continue
             if has_exited:
                 process.finish()
@@ -85,7 +85,7 @@ class Meter:
         self._server, self._includes_client = server, includes_client
         self.microseconds = 0.0
 
-    def __enter__(self) -> "Meter":
+    def __enter__(self) -> Meter:
         self.microseconds -= self._read()
         return self
 

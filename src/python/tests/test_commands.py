@@ -6,7 +6,7 @@ import os
 import pickle
 import struct
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -71,7 +71,7 @@ def test_expiry(client, key):
         written = client.put(key, "1", ttl=ttl)
         assert round(written.expires_at - written.written_at) == 60
     later = round(written.written_at) + 600
-    for expires_at in [later, datetime.fromtimestamp(later, timezone.utc)]:
+    for expires_at in [later, datetime.fromtimestamp(later, UTC)]:
         assert client.put(key, "1", expires_at=expires_at).expires_at == later == client.get(key).expires_at
     assert client.put(key, "1", ttl=math.inf).expires_at is None
     client.put(key, "1", ttl=1e-9)

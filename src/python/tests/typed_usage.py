@@ -1,19 +1,19 @@
 """What a type checker must infer and reject in an application. mypy checks this file, and nothing runs it."""
 
-from typing_extensions import assert_type
+from typing import assert_type
 
 import sloop
 
 
 class Cart(set[str]):
     @classmethod
-    def from_bytes(cls, data: bytes) -> "Cart":
+    def from_bytes(cls, data: bytes) -> Cart:
         return cls(data.decode().split())
 
     def to_bytes(self) -> str:
         return " ".join(self)
 
-    def merge(self, other: "Cart") -> None:
+    def merge(self, other: Cart) -> None:
         self.update(other)
 
 

@@ -7,21 +7,20 @@ import ssl
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ._backend import Backend, Connection, Endpoint, configure_socket, look_up
 from ._config import Address
 from ._session import PROBE_DELAY, Exchange, Session
 from .errors import Error
 
-T = TypeVar("T")
-
 READ_BYTES = 64 * 1024
 
 
-def _wake(future: "asyncio.Future[None]") -> None:
+def _wake(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
 
@@ -29,7 +28,7 @@ def _wake(future: "asyncio.Future[None]") -> None:
 class TransportConnection(Connection, asyncio.BufferedProtocol):
     """A multiplexed connection. Only callbacks of the event loop touch it, so a cancelled task cannot corrupt it."""
 
-    def __init__(self, endpoint: Endpoint, backend: "AsyncioBackend") -> None:
+    def __init__(self, endpoint: Endpoint, backend: AsyncioBackend) -> None:
         super().__init__(endpoint, Session(endpoint.address, monotonic()))
         self._loop = backend.loop
         self._backend = backend
@@ -56,7 +55,7 @@ class TransportConnection(Connection, asyncio.BufferedProtocol):
             self._transport.abort()
             self._transport = None
 
-    def submit(self, exchange: Exchange) -> "asyncio.Future[None]":
+    def submit(self, exchange: Exchange) -> asyncio.Future[None]:
         """Starts an exchange, and returns a future for its end."""
         future = self._loop.create_future()
         exchange.on_done = partial(_wake, future)
@@ -92,10 +91,7 @@ class TransportConnection(Connection, asyncio.BufferedProtocol):
         if not self.session.is_ready:
             self._continue_handshake(b"")
         self.session.close(str(exc or "the node closed the connection"))
-        if self._transport:
-            # Python 3.10 warns about a TLS transport that only the other side has closed.
-            self._transport.close()
-            self._transport = None
+        self._transport = None
         self.close()
         _wake(self.closed)
 
@@ -161,27 +157,21 @@ class AsyncioBackend(Backend):
 
     async def connect(self, endpoint: Endpoint, tls: ssl.SSLContext | None, hello: bytes, timeout: float) -> Connection:
         connection = TransportConnection(endpoint, self)
-
-        async def open_and_shake_hands() -> None:
-            name = endpoint.tls_name if tls else None
-            transport, _ = await self.loop.create_connection(
-                lambda: connection, endpoint.ip, endpoint.address.port, ssl=tls, server_hostname=name
-            )
-            _track(connection.closed, self._transports)
-            if not transport.is_closing():
-                configure_socket(transport.get_extra_info("socket"))
-                transport.write(hello)
-            await connection.handshake_done
+        name = endpoint.tls_name if tls else None
+        try:
+            async with asyncio.timeout(timeout):
+                transport, _ = await self.loop.create_connection(
+                    lambda: connection, endpoint.ip, endpoint.address.port, ssl=tls, server_hostname=name
+                )
+                _track(connection.closed, self._transports)
+                if not transport.is_closing():
+                    configure_socket(transport.get_extra_info("socket"))
+                    transport.write(hello)
+                await connection.handshake_done
             if connection.handshake_error:
                 raise connection.handshake_error
-
-        try:
-            await asyncio.wait_for(open_and_shake_hands(), timeout)
-        except BaseException as error:
+        except BaseException:
             connection.close()
-            # The two are different classes before Python 3.11.
-            if isinstance(error, asyncio.TimeoutError):
-                raise TimeoutError from None
             raise
         return connection
 
@@ -204,18 +194,15 @@ class AsyncioBackend(Backend):
 
     async def wait(self, event: asyncio.Event, timeout: float) -> bool:
         if not event.is_set():
-            # Before Python 3.12, `asyncio.wait_for` can swallow a cancellation.
-            waiter = self.loop.create_task(event.wait())
-            try:
-                await asyncio.wait([waiter], timeout=None if timeout == math.inf else max(timeout, 0))
-            finally:
-                waiter.cancel()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if timeout == math.inf else timeout):
+                    await event.wait()
         return event.is_set()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         _track(self.loop.create_task(work), self._background)
 
-    async def shield(self, work: Coroutine[Any, Any, T]) -> T:
+    async def shield[T](self, work: Coroutine[Any, Any, T]) -> T:
         task = self.loop.create_task(work)
         _track(task, self._shielded)
         return await asyncio.shield(task)
@@ -240,6 +227,6 @@ class AsyncioBackend(Backend):
             await asyncio.wait(tasks | self._transports)
 
 
-def _track(future: "asyncio.Future[Any]", pending: "set[asyncio.Future[Any]]") -> None:
+def _track(future: asyncio.Future[Any], pending: set[asyncio.Future[Any]]) -> None:
     pending.add(future)
     future.add_done_callback(pending.discard)

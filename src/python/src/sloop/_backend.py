@@ -9,12 +9,10 @@ import socket
 import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from typing import Any, ClassVar, NamedTuple, Protocol, TypeVar
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 from ._config import Address
 from ._session import Exchange, Session
-
-T = TypeVar("T")
 
 # TCP keepalive probes start after this many idle seconds, and repeat at this interval.
 KEEPALIVE = 15
@@ -104,7 +102,7 @@ class Backend(ABC):
         self.spawn(work)
 
     @abstractmethod
-    async def shield(self, work: Coroutine[Any, Any, T]) -> T:
+    async def shield[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs a coroutine, which continues if the caller is cancelled."""
 
     @abstractmethod

@@ -8,7 +8,7 @@ import math
 import struct
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
-from typing import Any, Literal, TypeAlias, TypeVar, get_args
+from typing import Any, Literal, get_args
 
 from . import _protocol as wire
 from ._arguments import to_bytes, to_int, to_key, to_seconds, to_timeout, wrong_type
@@ -17,12 +17,10 @@ from ._protocol import ChangedKeys, Page, Request, bytes16, bytes32
 from ._types import Data, Duration, EditResult, Entry, NodeInfo, Ring, VersionList, WriteMode, WriteResult
 from .errors import ArgumentError, ArgumentTypeError, PreconditionFailed
 
-Context: TypeAlias = Entry | WriteResult | VersionList | PreconditionFailed | bytes
-Quorum: TypeAlias = int | Literal["local"]
+type Context = Entry | WriteResult | VersionList | PreconditionFailed | bytes
+type Quorum = int | Literal["local"]
 
-T = TypeVar("T")
-ByName: TypeAlias = Mapping[str, T] | Mapping[bytes, T]
-F = TypeVar("F", bound=Callable[..., Any])
+type ByName[T] = Mapping[str, T] | Mapping[bytes, T]
 
 MAX_VALUE_BYTES = 10 * 1024 * 1024
 MAX_CONTEXT_BYTES = 512 * 1024
@@ -296,7 +294,7 @@ def get_changed(key: bytes, quorum: int) -> Request[Entry]:
     return request
 
 
-def method_of(command: Callable[..., Any], method: F, returns: str | None = None) -> F:
+def method_of[F: Callable[..., Any]](command: Callable[..., Any], method: F, returns: str | None = None) -> F:
     """Gives a method the name, documentation and parameters of a command, for `help` and `inspect`."""
     signature = inspect.signature(command)
     parameters = [inspect.Parameter("self", inspect.Parameter.POSITIONAL_ONLY), *signature.parameters.values()]
@@ -307,13 +305,13 @@ def method_of(command: Callable[..., Any], method: F, returns: str | None = None
     return method
 
 
-def _for_key(kind: int, key: Data, quorum: Quorum | None, timeout: Duration | None) -> Request[T]:
+def _for_key[T](kind: int, key: Data, quorum: Quorum | None, timeout: Duration | None) -> Request[T]:
     key = to_key(key)
     seconds = None if timeout is None else to_timeout(timeout)
     return Request(kind, bytes16(key), key, _quorum(quorum), wire.SEND_TIME, seconds)
 
 
-def _for_write(
+def _for_write[T](
     kind: int,
     key: Data,
     quorum: Quorum | None,

@@ -8,7 +8,7 @@ from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from datetime import datetime
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from . import _commands
 from . import _protocol as wire
@@ -22,11 +22,9 @@ from ._protocol import Page, Request
 from ._routing import Target
 from ._runs import Runs
 from ._session import PING_TIMEOUT, Exchange
-from ._types import Change, Data, Duration, Entry, InspectedEntry, M, WriteResult, check_no_fields
+from ._types import Change, Data, Duration, Entry, InspectedEntry, Mergeable, WriteResult, check_no_fields
 from ._writers import Writers, disambiguate
 from .errors import Error, ServerError, SiblingsError
-
-T = TypeVar("T")
 
 # Bounds of the exponential backoff between attempts.
 MIN_BACKOFF, MAX_BACKOFF = 0.01, 0.5
@@ -190,7 +188,7 @@ class Core:
         self.pool = Pool(config, backend)
         self.writers = Writers()
 
-    async def execute(self, request: Request[T], writer: int | None = None) -> T:
+    async def execute[T](self, request: Request[T], writer: int | None = None) -> T:
         """Executes a request with retries. `writer` is a slot that the caller has reserved for a linearizable key."""
         call = _Call(request, writer)
         await self._run([call])
@@ -219,7 +217,7 @@ class Core:
             pending = [runs for runs in pending if not runs.is_done]
         for error in responses:
             if raise_on_error and isinstance(error, Error):
-                if error.nothing_written and any(map(_may_have_had_effect, requests, responses)):
+                if error.nothing_written and any(map(_may_have_had_effect, requests, responses, strict=True)):
                     error.nothing_written = False
                     cause = str(error).removesuffix("; nothing was written")
                     error.args = (f"one request failed ({cause}); other writes of the pipeline may have been applied",)
@@ -405,7 +403,7 @@ class Core:
 
         return await self._update(read, apply, ttl, expires_at)
 
-    async def modify(
+    async def modify[M: Mergeable](
         self,
         read: Request[Entry],
         cls: type[M],

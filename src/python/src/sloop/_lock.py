@@ -9,7 +9,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from . import _commands
 from ._arguments import check_callable, to_key, to_seconds
@@ -18,8 +17,6 @@ from ._core import MIN_BACKOFF, Core
 from ._protocol import MAX_DEADLINE
 from ._types import Data, Duration
 from .errors import ArgumentError, ClientClosed, Error, LockError, LockLost, PreconditionFailed
-
-E = TypeVar("E", bound=Event)
 
 # The shortest lease. A shorter one would not survive an ordinary fsync.
 MIN_TTL = 0.1
@@ -227,7 +224,7 @@ class _Lease:
                 self._ended.set()
 
 
-class BaseLock(Generic[E]):
+class BaseLock[E: Event]:
     """What `Lock` and `AsyncLock` have in common. `E` is their kind of event."""
 
     key: bytes

@@ -1,17 +1,14 @@
 """The part of a pipeline that collects requests."""
 
 from collections.abc import Callable
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from . import _commands
 from ._core import Core
 from ._protocol import Request
 
-P = ParamSpec("P")
-B = TypeVar("B", bound="BasePipeline")
 
-
-def _queued(command: Callable[P, Request[Any]]) -> Callable[Concatenate[B, P], B]:
+def _queued[B: BasePipeline, **P](command: Callable[P, Request[Any]]) -> Callable[Concatenate[B, P], B]:
     """Turns a command into a method that queues it."""
 
     def method(self: B, /, *args: P.args, **kwargs: P.kwargs) -> B:

@@ -5,7 +5,7 @@ import ipaddress
 import struct
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ._hash import HASH_PREFIX
 from ._types import (
@@ -32,8 +32,6 @@ from .errors import (
     ProtocolError,
     ServerError,
 )
-
-T = TypeVar("T")
 
 MAGIC = b"SLOP"
 VERSION = 1
@@ -155,7 +153,7 @@ def field_changes(changes: Collection[tuple[bytes, bytes]]) -> bytes:
 
 
 @dataclass(slots=True)
-class Request(Generic[T]):
+class Request[T]:
     """A request whose response is a `T`. It holds the encoded parts of the body that are the same in every attempt."""
 
     kind: int
@@ -463,7 +461,7 @@ class Reader:
     def dot(self) -> Dot:
         return Dot(*self.unpack(_DOT))
 
-    def list_of(self, read: Callable[[], T]) -> list[T]:
+    def list_of[T](self, read: Callable[[], T]) -> list[T]:
         return [read() for _ in range(self.u32())]
 
     def text16(self) -> str:

@@ -10,14 +10,12 @@ import threading
 import time
 from collections.abc import Callable, Coroutine
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from ._backend import Backend, Connection, Endpoint, configure_socket, look_up
 from ._config import Address
 from ._session import Exchange, Session
 from .errors import ArgumentTypeError
-
-T = TypeVar("T")
 
 # This is more than a TLS record, so a read leaves no decrypted data behind, which polling would miss.
 READ_BYTES = 64 * 1024
@@ -25,7 +23,7 @@ WRITE_BYTES = 256 * 1024
 _WOULD_BLOCK = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run[T](work: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine of the shared code, which never suspends with this backend."""
     try:
         work.send(None)
@@ -155,10 +153,10 @@ class ThreadBackend(Backend):
         try:
             self.spawn(work)
         except RuntimeError:
-            # The process has too many threads, or is exiting: Python 3.12 starts none in an `atexit` handler.
+            # The process has too many threads, or is exiting: Python starts none while it shuts down.
             run(work)
 
-    async def shield(self, work: Coroutine[Any, Any, T]) -> T:
+    async def shield[T](self, work: Coroutine[Any, Any, T]) -> T:
         return await work
 
     async def call(self, function: Callable[..., Any], *arguments: object) -> Any:

@@ -3,29 +3,27 @@
 import enum
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol, Self
 
 from ._hash import decode_hash
 from ._hashing import partition_of
 from .errors import ArgumentError
 
-Data: TypeAlias = str | bytes | bytearray | memoryview
-Duration: TypeAlias = float | timedelta
-
-M = TypeVar("M", bound="Mergeable")
+type Data = str | bytes | bytearray | memoryview
+type Duration = float | timedelta
 
 
 class Mergeable(Protocol):
     """A value that can resolve its own conflicts, for `Entry.merged` and `Client.modify`."""
 
     @classmethod
-    def from_bytes(cls: type[M], data: bytes, /) -> M:
+    def from_bytes(cls, data: bytes, /) -> Self:
         """Deserializes a value."""
 
     def to_bytes(self) -> Data:
         """Serializes the value."""
 
-    def merge(self: M, other: M, /) -> object:
+    def merge(self, other: Self, /) -> object:
         """Merges a concurrently written value into this one, in place."""
 
 
@@ -160,7 +158,7 @@ class Entry:
         """Returns the values of all siblings other than fields. There are several after concurrent writes."""
         return [sibling.value for sibling in self.siblings if sibling.field is None]
 
-    def merged(self, cls: type[M]) -> M | None:
+    def merged[M: Mergeable](self, cls: type[M]) -> M | None:
         """Merges all siblings into one value of type `cls`, or returns None if there are none."""
         check_no_fields(self)
         if not self.siblings:

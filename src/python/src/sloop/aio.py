@@ -1,13 +1,11 @@
 """The asyncio client."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from datetime import datetime
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, Self
 
 from . import _commands
 from ._asyncio import AsyncioBackend
@@ -18,17 +16,15 @@ from ._core import Core, Listing
 from ._lock import BaseLock
 from ._pipeline import BasePipeline
 from ._protocol import Request
-from ._types import Change, Data, Duration, Entry, M, WriteResult
+from ._types import Change, Data, Duration, Entry, Mergeable, WriteResult
 from .errors import ClientClosed, Error
 
 __all__ = ["AsyncChanges", "AsyncClient", "AsyncLock", "AsyncPipeline"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
-C = TypeVar("C", bound="AsyncClient")
 
-
-def _awaitable(command: Callable[P, Request[T]]) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
+def _awaitable[**P, T](
+    command: Callable[P, Request[T]],
+) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
     """Turns a command into a method that executes it."""
 
     async def method(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -62,7 +58,7 @@ class AsyncClient:
     def __repr__(self) -> str:
         return f"{type(self).__name__}({str(self._config)!r})"
 
-    async def __aenter__(self: C) -> C:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
@@ -106,7 +102,7 @@ class AsyncClient:
         read = _commands.get(key, quorum=quorum, staleness=staleness, timeout=timeout)
         return await self._get_core().update(read, change, ttl, expires_at)
 
-    async def modify(
+    async def modify[M: Mergeable](
         self,
         key: Data,
         cls: type[M],

@@ -1,13 +1,11 @@
 """The blocking client."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, Self
 
 from . import _commands
 from ._changes import BaseChanges, ChangePage
@@ -18,17 +16,13 @@ from ._lock import BaseLock
 from ._pipeline import BasePipeline
 from ._protocol import Request
 from ._threads import ThreadBackend, run
-from ._types import Change, Data, Duration, Entry, M, WriteResult
+from ._types import Change, Data, Duration, Entry, Mergeable, WriteResult
 from .errors import ClientClosed
 
 __all__ = ["Changes", "Client", "Lock", "Pipeline"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
-C = TypeVar("C", bound="Client")
 
-
-def _blocking(command: Callable[P, Request[T]]) -> Callable[Concatenate[Client, P], T]:
+def _blocking[**P, T](command: Callable[P, Request[T]]) -> Callable[Concatenate[Client, P], T]:
     """Turns a command into a method that executes it."""
 
     def method(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -74,7 +68,7 @@ class Client:
     def __repr__(self) -> str:
         return f"{type(self).__name__}({str(self._config)!r})"
 
-    def __enter__(self: C) -> C:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
@@ -133,7 +127,7 @@ class Client:
         read = _commands.get(key, quorum=quorum, staleness=staleness, timeout=timeout)
         return run(self._get_core().update(read, change, ttl, expires_at))
 
-    def modify(
+    def modify[M: Mergeable](
         self,
         key: Data,
         cls: type[M],

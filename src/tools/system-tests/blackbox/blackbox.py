@@ -96,7 +96,7 @@ class BlackBoxTest:
         try:
             with raw.Connection(f"{node.ip}:{node.port}") as connection:
                 return connection.pipeline(requests)
-        except (OSError, sloop.Error):
+        except OSError, sloop.Error:
             return None
 
     async def run_clients(self, recorder, until):

@@ -4,8 +4,6 @@ The checker shares no logic with the store, and knows nothing about version vect
 value each write carried, which values its client had seen, and which values can be read after all faults are healed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 BLIND, SIBLING, CONTEXT = "blind", "sibling", "context"

@@ -127,7 +127,7 @@ class Connections:
                 connection = Connection(node, self.recorder)
                 try:
                     await asyncio.wait_for(connection.open(), 1)
-                except (OSError, asyncio.IncompleteReadError, asyncio.TimeoutError, sloop.ServerError) as error:
+                except (TimeoutError, OSError, asyncio.IncompleteReadError, sloop.ServerError) as error:
                     connection.close()
                     raise NotSent(f"no connection: {error!r}") from error
                 self.open[node] = connection
@@ -278,7 +278,7 @@ class Client:
             try:
                 future = await self.connections.send(node, raw.get(key, deadline=deadline_ms / 1000), deadline_ms)
                 response = await self._wait(future, deadline_ms)
-            except (NoResponse, NotSent):
+            except NoResponse, NotSent:
                 continue
             self.recorder.counts["reads"] += 1
             if isinstance(response, sloop.ServerError):

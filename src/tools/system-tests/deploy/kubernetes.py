@@ -97,7 +97,7 @@ class Pod:
         try:
             connection.request("GET", request["path"])
             return connection.getresponse().status == 200
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         finally:
             connection.close()

@@ -3,9 +3,9 @@
 
     cargo build --release && benches/ycsb/compare.py
 
-It needs Python 3.11 with matplotlib, Java 17, Maven, jemalloc and 12 GiB of memory, and fetches YCSB and Cassandra from
-Maven Central. Both systems store three replicas, wait for two, and fsync a write before they acknowledge it. The
-comparison has three parts:
+It needs Python 3.15 with matplotlib, Java 25, Maven 3.10, jemalloc, 12 GiB of memory, and Java 17 for Cassandra 5.0,
+which runs on nothing later. It fetches YCSB and Cassandra from Maven Central. Both systems store three replicas, wait
+for two, and fsync a write before they acknowledge it. The comparison has three parts:
 
   space      Loads the records, runs the same number of operations of workload A on both, and measures the data
              directories. This part always runs, because it also warms up Cassandra's JVMs.
@@ -20,6 +20,7 @@ import ctypes.util
 import itertools
 import os
 import re
+import shutil
 import signal
 import sys
 import threading
@@ -35,6 +36,7 @@ sys.dont_write_bytecode = True
 
 import harness  # noqa: E402
 
+JAVA_RELEASE = 25
 NODES = 3
 VALUE_BYTES = 1000
 THREADS = 64
@@ -67,13 +69,25 @@ TUNED_POLICY = "MIN(99p,3ms)"
 
 
 def check_tools(options):
-    harness.require({"java": "openjdk-17-jdk-headless", "javac": "openjdk-17-jdk-headless", "mvn": "maven"})
-    version = harness.output_of("java", "--version").splitlines()[0]
-    if not re.search(r" 17\b", version):
-        sys.exit(f"this comparison needs Java 17, the latest that Cassandra 5.0 supports, but found {version}")
-    if not options.sloop_only and not ctypes.util.find_library("jemalloc"):
+    """Exits unless the tools are installed, and returns the versions of Java."""
+    if not all(map(shutil.which, ["java", "javac", "mvn"])) or java_release("javac") < JAVA_RELEASE:
+        sys.exit(f"this comparison needs a JDK for Java {JAVA_RELEASE} or later and Maven on the PATH")
+    if options.sloop_only:
+        return {"java": java_version("java")}
+    java = options.cassandra_java
+    if not java or not shutil.which(java) or java_release(java) != 17:
+        sys.exit("Cassandra 5.0 needs Java 17: install openjdk-17-jre-headless, or pass --cassandra-java")
+    if not ctypes.util.find_library("jemalloc"):
         sys.exit("Cassandra is slower without jemalloc: install it (Debian package libjemalloc2)")
-    return version
+    return {"java": java_version("java"), "cassandra_java": java_version(java)}
+
+
+def java_version(program):
+    return harness.output_of(program, "--version").splitlines()[0]
+
+
+def java_release(program):
+    return int(re.search(r" (\d+)", java_version(program))[1])
 
 
 def fetch(workspace, project):
@@ -100,7 +114,7 @@ def start_cassandra(workspace, options, jars):
         config = directory.with_suffix(".yaml")
         token = -(2**63) + i * 2**64 // NODES
         config.write_text(template.format(address=f"127.0.0.{i + 1}", port=port, storage_port=port + 1, token=token))
-        command = ["java", f"@{HERE / 'cassandra/jvm.options'}", f"-javaagent:{find_jar(jars, 'jamm')}"]
+        command = [options.cassandra_java, f"@{HERE / 'cassandra/jvm.options'}", f"-javaagent:{find_jar(jars, 'jamm')}"]
         command += [f"-Dlogback.configurationFile={HERE}/cassandra/logback.xml"]
         command += [f"-Dcassandra.config={config.as_uri()}", f"-Dcassandra.libjemalloc={jemalloc}"]
         command += [f"-Dcassandra.storagedir={directory}", f"-Dcassandra.triggers_dir={directory}"]
@@ -149,7 +163,8 @@ class Ycsb:
         classes = workspace.path / "classes"
         self.classpath = ":".join(map(str, [classes, *jars]))
         sources = sorted(HERE.glob("binding/*.java"))
-        workspace.spawn("javac", ["javac", "-cp", self.classpath, "-d", classes, *sources]).finish()
+        command = ["javac", "--release", str(JAVA_RELEASE), "-cp", self.classpath, "-d", classes, *sources]
+        workspace.spawn("javac", command).finish()
 
     def load(self, cluster):
         return self.run(cluster, "-load", "INSERT", {"operationcount": self.options.records})
@@ -287,7 +302,7 @@ def measure_stalls(ycsb, clusters, options, results):
 
 def measure(workspace, options, results):
     versions, settings = results.setup["versions"], results.setup["settings"]
-    versions["java"] = check_tools(options)
+    versions |= check_tools(options)
     settings |= {"value_bytes": VALUE_BYTES, "threads": THREADS}
     print("fetching and compiling", flush=True)
     jars = fetch(workspace, "binding")
@@ -366,6 +381,8 @@ def main():
     add("--cores", type=positive, default=cores, help="cores of each sloop node (default: a third of the CPUs)")
     add("--skip", action="append", default=[], choices=["workloads", "stalls"], help="leave out a part; repeatable")
     add("--sloop-only", action="store_true", help="leave out Cassandra")
+    java = min(Path("/usr/lib/jvm").glob("*-17-*/bin/java"), default=None)
+    add("--cassandra-java", type=Path, default=java, help="`java` of Java 17 (default: the one in /usr/lib/jvm)")
     options = parser.parse_args()
     options.records = options.records or (2000 if options.quick else 200_000)
     options.seconds = options.seconds or (2 if options.quick else 15)

@@ -2,7 +2,7 @@
 
     SLOOP=target/debug/sloop PYTHONPATH=src/tools/system-tests python3 src/tools/system-tests/codegen/run.py [TEST...]
 
-It needs Maven, a JDK, Go 1.23 or later, and the Node.js packages of `.ci/run setup`.
+It needs Java 25, Maven 3.10, Go 1.27, Node.js 26, and the Node.js packages of `.ci/run setup`.
 """
 
 import contextlib
@@ -61,7 +61,7 @@ def build_typescript(directory: Path, sources: dict[str, str]) -> None:
         (directory / name).write_text(text)
     tools = NODE_MODULES / ".bin"
     run(directory, tools / "eslint", "--config", ROOT / ".ci/eslint.config.mjs", "--max-warnings", "0", *sources)
-    options = ["--strict", "--skipLibCheck", "--target", "es2022", "--module", "node16", "--types", "node"]
+    options = ["--strict", "--skipLibCheck", "--target", "es2025", "--module", "nodenext", "--types", "node"]
     run(directory, tools / "tsc", *options, "--typeRoots", NODE_MODULES / "@types", *sources)
 
 
@@ -118,7 +118,7 @@ class Clients(unittest.TestCase):
         run(directory, "mvn", "--batch-mode", "--quiet", "compile", "dependency:copy-dependencies")
         path = "target/classes:target/dependency/*:."
         sources = [HERE / "Main.java", HERE / library / "Connection.java"]
-        run(directory, "javac", "-Xlint", "-Werror", "-cp", path, "-d", ".", *sources)
+        run(directory, "javac", "--release", "25", "-Xlint", "-Werror", "-cp", path, "-d", ".", *sources)
         self.use(directory, "java", "-cp", path, "Main")
 
 

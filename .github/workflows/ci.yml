@@ -22,7 +22,7 @@ jobs:
         tier: [lint, fast, slow, sim, system, fuzz]
     steps:
       - uses: actions/checkout@v4
-      - run: rustup update stable
+      - uses: ./.github/actions/toolchains
       - run: .ci/run setup ${{ matrix.tier }}
 
   msrv:
@@ -45,5 +45,5 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
-      - run: rustup update stable
+      - uses: ./.github/actions/toolchains
       - run: .ci/run setup ${{ matrix.tier }}

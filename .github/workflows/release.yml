@@ -58,6 +58,9 @@ jobs:
     timeout-minutes: 10
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - run: python3 -m pip wheel --no-deps --wheel-dir dist ./src/python
       - uses: actions/upload-artifact@v4
         with:

@@ -1,6 +1,7 @@
 // The Redis store of express-session.
 
-const { RedisStore } = require("connect-redis");
+// The package exports its module only to `import`, which ignores NODE_PATH.
+const { RedisStore } = require(`${process.env.NODE_PATH}/connect-redis/dist/connect-redis.js`);
 const { createClient } = require("redis");
 const serve = require("./serve.cjs");
 

@@ -1,7 +1,8 @@
 """A Jepsen-style black-box test: real processes, network partitions, pauses and crashes, and a checker that shares no
 code with sloop.
 
-    sudo python3 src/tools/system-tests/blackbox/blackbox.py --duration 10m --seed 7 --sloop target/release/sloop
+    sudo "$(which python3)" src/tools/system-tests/blackbox/blackbox.py \\
+        --duration 10m --seed 7 --sloop target/release/sloop
 
 The exit code is 0 if all guarantees held, 1 if one was violated, and 2 if the test cannot run on this machine.
 docs/internals/testing.md lists the checks.
@@ -237,7 +238,7 @@ class BlackBoxTest:
         if not self.violation_counts:
             return 0
         arguments = f"--duration {self.options.duration:g}s --seed {self.options.seed} --sloop {self.options.sloop}"
-        print(f"to repeat the same faults: sudo python3 {sys.argv[0]} {arguments}")
+        print(f"to repeat the same faults: sudo {sys.executable} {sys.argv[0]} {arguments}")
         return 1
 
 

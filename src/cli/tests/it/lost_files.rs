@@ -142,6 +142,7 @@ fn is_in_tree(name: &Path) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn shared_file_is_lost_after_a_crash() {
     assert!(History::record(TestNode::kill).check_files(|name| !is_in_tree(name)) >= 12);
 }

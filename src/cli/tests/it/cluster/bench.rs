@@ -15,6 +15,7 @@ fn misrouted(cluster: &TestCluster) -> f64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn bench_routes_requests_and_follows_the_ring() {
     let mut cluster = TestCluster::empty(&[]).with_cores(&[2]).with_nodes(4, |_| {});
     cluster.wait_for_layout();

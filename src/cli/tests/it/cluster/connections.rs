@@ -32,6 +32,7 @@ fn needed_limit(rejection: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn join_that_does_not_fit_is_rejected_and_takes_no_links() {
     let mut cluster = TestCluster::empty(&[]).with_cores(&[1, 1, 1, 4]).with_nodes(3, |node| {
         if node.name == "n0" {

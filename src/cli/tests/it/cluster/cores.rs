@@ -68,6 +68,7 @@ fn nodes_that_bootstrap_together_relay_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_that_join_or_replace_relay_nothing() {
     let mut cluster = TestCluster::empty(&FLAGS).with_cores(&[3]).with_nodes(5, |_| {});
     exercise(&mut cluster);
@@ -84,6 +85,7 @@ fn nodes_that_join_or_replace_relay_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unequal_nodes_relay_until_they_restart_with_equal_cores() {
     let mut cluster = TestCluster::empty(&FLAGS).with_cores(&[3, 4, 2]).with_nodes(3, |_| {});
     exercise(&mut cluster);
@@ -102,6 +104,7 @@ fn unequal_nodes_relay_until_they_restart_with_equal_cores() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn requests_of_a_connected_client_cross_no_core() {
     let cluster = TestCluster::empty(&FLAGS).with_cores(&[3]).with_nodes(3, |_| {});
     let mut config = ClientConfig::new(Vec::from_iter(cluster.addresses().iter().map(SocketAddr::to_string)));

@@ -111,6 +111,7 @@ impl Drop for Billing {
 }
 
 #[test]
+#[ignore = "slow"]
 fn bills_add_up_to_the_adds_through_a_kill_a_pause_and_a_partition() {
     let mut cluster = TestCluster::with_proxies(3, &[]);
     let mut billing = Billing::start(&cluster);

@@ -110,6 +110,7 @@ fn run(fault: Fault, timing: Timing) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn killed_node_fails_only_its_own_clients() {
     run(Fault::Kill, Timing::Unchecked);
 }

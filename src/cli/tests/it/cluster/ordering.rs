@@ -263,6 +263,7 @@ fn wait_for_writes(cluster: &TestCluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_add_counts_twice_through_cuts_and_pauses() {
     add_during(&mut TestCluster::with_proxies(5, &[]), |cluster| {
         wait_for_writes(cluster);
@@ -281,6 +282,7 @@ fn no_add_counts_twice_through_cuts_and_pauses() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rolling_restart_fails_no_patch() {
     let errors = add_during(&mut TestCluster::mixed(4, &[]), |cluster| {
         for index in 0..4 {

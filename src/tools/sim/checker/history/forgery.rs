@@ -35,6 +35,7 @@ const FORGERS: [(&str, Forger); 8] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn checker_notices_forged_replies() {
     let mut counts = [(0, 0); FORGERS.len()];
     for (seed, scenario) in

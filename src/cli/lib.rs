@@ -29,7 +29,6 @@ mod wait;
 mod dev;
 mod bench;
 mod check;
-mod sim;
 mod torture;
 mod tls;
 mod lab;
@@ -81,7 +80,6 @@ enum Command {
     Tls(tls::Command),
     Bench(Box<bench::Bench>),
     Check(check::Check),
-    Sim(sim::Sim),
     Torture(torture::Torture),
     Lab(lab::Lab),
 }
@@ -117,7 +115,6 @@ impl Command {
             Command::Tls(tls) => tls.run(),
             Command::Bench(bench) => bench.run(),
             Command::Check(check) => check.run(),
-            Command::Sim(sim) => sim.run(),
             Command::Torture(torture) => torture.run(),
             Command::Lab(lab) => lab.run(),
         };

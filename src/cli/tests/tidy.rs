@@ -258,7 +258,8 @@ fn dependency_confinement(file: &File) -> Vec<String> {
 }
 
 fn purity(file: &File) -> Vec<String> {
-    if !file.is_rust() || !file.is_under(&PURE) || file.is_test() || file.path.ends_with("/build.rs") {
+    let is_program = file.path.ends_with("/build.rs") || file.is_under(&["src/tools/sim/program/"]);
+    if !file.is_rust() || !file.is_under(&PURE) || file.is_test() || is_program {
         return vec![];
     }
     let touched = |line: &str| IMPURE.iter().find(|name| line.contains(*name));

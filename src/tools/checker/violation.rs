@@ -47,7 +47,7 @@ pub enum ViolationKind {
 }
 
 impl ViolationKind {
-    /// Returns the name that `sloop check` and `sloop sim` print.
+    /// Returns the name that `sloop check` and the simulator print.
     pub fn name(self) -> &'static str {
         match self {
             ViolationKind::MissedWrite => "missed-write",

@@ -24,11 +24,15 @@
 //!   outages        the phase in which they must keep succeeding while the faults move
 //!   slow_nodes     the phase in which they must not notice slow nodes
 //!   run            the phases of a run, and sweeps (runs of many seeds)
+//!   program        the command line
 //!   scripts        short scripted tests
 //! ```
 //! The protocol, the wire format, the WAL, crash recovery and the memtable are the production code. The LSM tree is a
 //! model in which a flush is atomic per tree. The simulator reads no clock and has no source of randomness but the
 //! seed.
+
+// The simulator is a default member of the workspace, so that `cargo test` tests it. Users who build sloop skip it.
+#![cfg(any(test, feature = "simulator"))]
 
 mod event;
 pub mod regions;
@@ -55,6 +59,7 @@ mod liveness;
 mod outages;
 mod slow_nodes;
 pub mod run;
+pub mod program;
 #[cfg(test)]
 mod scripts;
 #[cfg(test)]

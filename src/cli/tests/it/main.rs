@@ -43,7 +43,6 @@ mod redis_server;
 mod redis_watch;
 mod regressions;
 mod settings;
-mod sim;
 mod sizing;
 mod slow_link;
 mod start;

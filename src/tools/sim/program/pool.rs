@@ -11,9 +11,10 @@ use std::thread::{self, Builder};
 use std::time::{Duration, Instant};
 use std::{io, panic};
 
-use sloop_sim::{Report, Sweep};
+use crate::{Report, Sweep};
 
-use crate::command::PROGRESS_INTERVAL;
+/// How often a sweep reports its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The channel that carries each seed's report, with the index of the seed.
 type Reports = Sender<(u64, Report)>;

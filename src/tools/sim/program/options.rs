@@ -1,13 +1,13 @@
-//! The options of `sloop sim`.
+//! The options of `sloop-sim`.
 
+use std::io;
 use std::time::Duration;
 
 use argh::FromArgs;
-use sloop_sim::{Scenario, Sweep};
 
+use super::Failure;
 use super::pool::{Limit, SweepConfig};
-use crate::command::CliError;
-use crate::options::{check_range, parse_bounded_duration, parse_choice};
+use crate::{Scenario, Sweep};
 
 const DEFAULT_SEEDS: u64 = 100;
 
@@ -20,8 +20,8 @@ const MAX_THREADS: usize = 256;
 /// Simulate a cluster under random faults, and check its guarantees. Each seed is deterministic. Runs 100 random seeds
 /// by default.
 #[derive(FromArgs, Debug)]
-#[argh(subcommand, name = "sim", help_triggers("-h", "--help"))]
-pub(crate) struct Sim {
+#[argh(help_triggers("-h", "--help"))]
+pub(super) struct Sim {
     /// run only this seed
     #[argh(option)]
     seed: Option<u64>,
@@ -62,16 +62,12 @@ pub(super) struct Setup {
 }
 
 impl Sim {
-    pub(super) fn setup(&self) -> Result<Setup, CliError> {
+    pub(super) fn setup(&self) -> Result<Setup, Failure> {
         self.check()?;
-        let scenarios = Scenario::ALL.iter().map(|scenario| (scenario.name(), *scenario));
-        let scenario = self
-            .scenario
-            .as_deref()
-            .map_or(Ok(Scenario::Default), |name| parse_choice("--scenario", name, scenarios))?;
+        let scenario = self.scenario.as_deref().map_or(Ok(Scenario::Default), parse_scenario)?;
         let from = match self.seed.or(self.from) {
             Some(seed) => seed,
-            None => getrandom::u64().map_err(CliError::failure)? % MAX_RANDOM_SEED,
+            None => getrandom::u64().map_err(|error| io::Error::other(error.to_string()))? % MAX_RANDOM_SEED,
         };
         let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(MAX_THREADS));
         let config = SweepConfig {
@@ -84,15 +80,15 @@ impl Sim {
         Ok(Setup { is_random_start: self.seed.is_none() && self.from.is_none(), config })
     }
 
-    fn limit(&self) -> Result<Limit, CliError> {
+    fn limit(&self) -> Result<Limit, Failure> {
         match (self.seed, &self.duration) {
             (Some(_), _) => Ok(Limit::Seeds(1)),
-            (None, Some(duration)) => Ok(Limit::Time(parse_bounded_duration("--duration", duration, MAX_DURATION)?)),
+            (None, Some(duration)) => Ok(Limit::Time(parse_duration(duration)?)),
             (None, None) => Ok(Limit::Seeds(self.seeds.unwrap_or(DEFAULT_SEEDS))),
         }
     }
 
-    fn check(&self) -> Result<(), CliError> {
+    fn check(&self) -> Result<(), Failure> {
         let choices = [
             ("--seed", self.seed.is_some(), "--seeds", self.seeds.is_some()),
             ("--seed", self.seed.is_some(), "--from", self.from.is_some()),
@@ -103,21 +99,42 @@ impl Sim {
             ("--digest", self.digest, "--json", self.json),
         ];
         if let Some((one, _, other, _)) = choices.into_iter().find(|(_, one, _, other)| *one && *other) {
-            return Err(CliError::usage(format!("{one} and {other}: choose one")));
+            return Err(Failure::usage(format!("{one} and {other}: choose one")));
         }
         if self.trace && self.seed.is_none() {
-            return Err(CliError::usage("--trace needs one seed: add --seed"));
+            return Err(Failure::usage("--trace needs one seed: add --seed".to_owned()));
         }
-        self.threads.map_or(Ok(()), |threads| check_range("--threads", threads as u64, 1, MAX_THREADS as u64))
+        if let Some(threads) = self.threads
+            && !(1..=MAX_THREADS).contains(&threads)
+        {
+            return Err(Failure::usage(format!("--threads {threads}: choose 1 to {MAX_THREADS}")));
+        }
+        Ok(())
     }
+}
+
+fn parse_scenario(name: &str) -> Result<Scenario, Failure> {
+    Scenario::ALL.iter().copied().find(|scenario| scenario.name() == name).ok_or_else(|| {
+        let names = Vec::from_iter(Scenario::ALL.iter().map(|scenario| scenario.name()));
+        Failure::usage(format!("--scenario {name}: choose {}", names.join(", ")))
+    })
+}
+
+fn parse_duration(text: &str) -> Result<Duration, Failure> {
+    let invalid = |cause: String| Failure::usage(format!("--duration {text}: {cause}"));
+    let duration = humantime::parse_duration(text).map_err(|error| invalid(error.to_string()))?;
+    if duration > MAX_DURATION {
+        return Err(invalid(format!("at most {}", humantime::format_duration(MAX_DURATION))));
+    }
+    Ok(duration)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn setup(words: &[&str]) -> Result<Setup, CliError> {
-        Sim::from_args(&["sloop", "sim"], words).expect("options that there are").setup()
+    fn setup(words: &[&str]) -> Result<Setup, Failure> {
+        Sim::from_args(&["sloop-sim"], words).expect("options that there are").setup()
     }
 
     #[test]
@@ -155,7 +172,7 @@ mod tests {
 
     #[test]
     fn help_names_every_scenario() {
-        let help = Sim::from_args(&["sloop", "sim"], &["--help"]).unwrap_err().output;
+        let help = Sim::from_args(&["sloop-sim"], &["--help"]).unwrap_err().output;
         Scenario::ALL.iter().for_each(|scenario| assert!(help.contains(scenario.name()), "{}", scenario.name()));
     }
 }

@@ -1,15 +1,15 @@
-//! The output of `sloop sim`: progress, summary and violations.
+//! The output of `sloop-sim`: progress, summary and violations.
 
 use std::fmt::Write as _;
+use std::io;
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Map, Value as Json, json};
-use sloop_sim::coverage::{CoverageKind, CoveragePoint};
-use sloop_sim::{Coverage, Report, Scenario, Totals, Violation};
 
 use super::pool::{self, SweepConfig, now};
-use crate::command::CliError;
+use crate::coverage::{CoverageKind, CoveragePoint};
+use crate::{Coverage, Report, Scenario, Totals, Violation};
 
 /// Maximum number of trace lines about the affected key that are printed with a violation.
 const MAX_EVENTS: usize = 40;
@@ -142,17 +142,17 @@ pub(super) struct ViolationReport {
 
 impl ViolationReport {
     /// Runs the seed again with tracing enabled.
-    pub(super) fn rerun(config: &SweepConfig, seed: u64) -> Result<ViolationReport, CliError> {
+    pub(super) fn rerun(config: &SweepConfig, seed: u64) -> io::Result<ViolationReport> {
         let report = pool::run_traced_seed(config, seed)?;
         ViolationReport::of(config, seed, &report)
-            .ok_or_else(|| CliError::failure(format!("seed {seed} violated an invariant, but not in a second run")))
+            .ok_or_else(|| io::Error::other(format!("seed {seed} violated an invariant, but not in a second run")))
     }
 
     /// Extracts the violation from a traced report.
     pub(super) fn of(config: &SweepConfig, seed: u64, report: &Report) -> Option<ViolationReport> {
         let violation = report.violation.clone()?;
         let events = report.trace.lines_about(&report.names, MAX_EVENTS).into_iter().map(str::to_owned).collect();
-        let mut repeat = format!("sloop sim --seed {seed}");
+        let mut repeat = format!("cargo sim --seed {seed}");
         if config.sweep.scenario != Scenario::Default {
             let _ = write!(repeat, " --scenario {}", config.sweep.scenario.name());
         }
@@ -199,10 +199,9 @@ fn seconds(violation: &Violation) -> String {
 
 #[cfg(test)]
 mod tests {
-    use sloop_sim::Sweep;
-
     use super::super::pool::Limit;
     use super::*;
+    use crate::Sweep;
 
     #[test]
     fn violation_includes_the_command_that_reproduces_it() {
@@ -210,6 +209,6 @@ mod tests {
         let config = SweepConfig { sweep, from: 1, limit: Limit::Seeds(9), threads: 1, is_traced: false };
         let text = ViolationReport::of(&config, 7, &Report::from_panic("boom".to_owned())).unwrap().text();
         assert!(text.starts_with("\nseed 7 violates panic ") && text.contains("\n  boom\n"), "{text}");
-        assert!(text.ends_with("all events: sloop sim --seed 7 --scenario small --trace\n"), "{text}");
+        assert!(text.ends_with("all events: cargo sim --seed 7 --scenario small --trace\n"), "{text}");
     }
 }

@@ -1,0 +1,7 @@
+//! The entry point of the `sloop-sim` program.
+
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    sloop_sim::program::main()
+}

@@ -3,7 +3,6 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use sloop_replication::{membership, ring};
 
 use crate::health::ClusterHealth;
 use crate::quorum::DefaultQuorum;
@@ -75,17 +74,6 @@ pub struct LayoutChange {
     pub from: LayoutId,
     pub to: LayoutId,
     pub step: ChangeStep,
-}
-
-impl From<&ring::LayoutChange> for LayoutChange {
-    fn from(change: &ring::LayoutChange) -> LayoutChange {
-        let step = match change.step {
-            ring::ChangeStep::Write => ChangeStep::Write,
-            ring::ChangeStep::Transfer => ChangeStep::Transfer,
-            ring::ChangeStep::Read | ring::ChangeStep::Gather => ChangeStep::Read,
-        };
-        LayoutChange { from: change.current.id().into(), to: change.pending.id().into(), step }
-    }
 }
 
 /// Step of a layout change. `write`: nodes start writing to both the old and the new replicas. `transfer`: the new
@@ -162,17 +150,6 @@ impl fmt::Display for MemberState {
     }
 }
 
-impl From<membership::MemberState> for MemberState {
-    fn from(state: membership::MemberState) -> MemberState {
-        match state {
-            membership::MemberState::Staged => MemberState::Staged,
-            membership::MemberState::Member => MemberState::Member,
-            membership::MemberState::Leaving => MemberState::Leaving,
-            membership::MemberState::Removed => MemberState::Removed,
-        }
-    }
-}
-
 /// State of a node according to the failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -186,16 +163,6 @@ pub enum Liveness {
 impl fmt::Display for Liveness {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(formatter)
-    }
-}
-
-impl From<ring::Liveness> for Liveness {
-    fn from(liveness: ring::Liveness) -> Liveness {
-        match liveness {
-            ring::Liveness::Up => Liveness::Up,
-            ring::Liveness::Suspect => Liveness::Suspect,
-            ring::Liveness::Down => Liveness::Down,
-        }
     }
 }
 

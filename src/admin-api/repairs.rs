@@ -1,7 +1,6 @@
 //! The state of anti-entropy repair.
 
 use serde::{Deserialize, Serialize};
-use sloop_replication::repair;
 
 /// The repair status of all nodes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -94,20 +93,4 @@ pub enum RepairState {
     ReplicaDown,
     /// This node's write-ahead log has failed, so it stores nothing until it restarts.
     WritesStopped,
-}
-
-impl From<repair::RepairState> for RepairState {
-    fn from(state: repair::RepairState) -> RepairState {
-        match state {
-            repair::RepairState::Running => RepairState::Running,
-            repair::RepairState::Waiting | repair::RepairState::Deferred => RepairState::Waiting,
-            repair::RepairState::Throttled => RepairState::Throttled,
-            repair::RepairState::Unconfirmed => RepairState::Unconfirmed,
-            repair::RepairState::Paused => RepairState::Paused,
-            repair::RepairState::ReplicaBusy => RepairState::ReplicaBusy,
-            repair::RepairState::Corrupt => RepairState::Corrupt,
-            repair::RepairState::ReplicaDown => RepairState::ReplicaDown,
-            repair::RepairState::WritesStopped => RepairState::WritesStopped,
-        }
-    }
 }

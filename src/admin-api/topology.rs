@@ -3,7 +3,6 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use sloop_replication::membership;
 
 use crate::cluster::{LayoutChange, LayoutId, Liveness};
 use crate::quorum::DefaultQuorum;
@@ -73,33 +72,6 @@ pub struct StagedChange {
     pub has_joined: Option<bool>,
     /// Whether the change was committed during another one, and starts by itself after it.
     pub is_committed: bool,
-}
-
-impl From<&membership::StagedChange> for StagedChange {
-    fn from(staged: &membership::StagedChange) -> StagedChange {
-        let new = |change| StagedChange {
-            node: staged.name.to_string(),
-            change,
-            from: None,
-            to: None,
-            has_joined: None,
-            is_committed: staged.is_committed,
-        };
-        match &staged.kind {
-            membership::ChangeKind::Join => new(ChangeKind::Join),
-            membership::ChangeKind::Leave => new(ChangeKind::Leave),
-            membership::ChangeKind::Remove => new(ChangeKind::Remove),
-            membership::ChangeKind::Replace { has_joined } => {
-                StagedChange { has_joined: Some(*has_joined), ..new(ChangeKind::Replace) }
-            }
-            membership::ChangeKind::Weight { from, to } => {
-                StagedChange { from: Some(from.to_string()), to: Some(to.to_string()), ..new(ChangeKind::Weight) }
-            }
-            membership::ChangeKind::Zone { from, to } => {
-                StagedChange { from: Some(from.to_string()), to: Some(to.to_string()), ..new(ChangeKind::Zone) }
-            }
-        }
-    }
 }
 
 /// Type of a staged change.
@@ -198,17 +170,5 @@ pub enum ChangeProgress {
 impl fmt::Display for ChangeProgress {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(formatter)
-    }
-}
-
-impl From<membership::CompletedStep> for ChangeProgress {
-    fn from(step: membership::CompletedStep) -> ChangeProgress {
-        match step {
-            membership::CompletedStep::None => ChangeProgress::None,
-            membership::CompletedStep::Write => ChangeProgress::Write,
-            membership::CompletedStep::Transfer | membership::CompletedStep::Ready => ChangeProgress::Transfer,
-            membership::CompletedStep::Read | membership::CompletedStep::Gather => ChangeProgress::Read,
-            membership::CompletedStep::Switched | membership::CompletedStep::Cleanup => ChangeProgress::Done,
-        }
     }
 }

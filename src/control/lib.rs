@@ -4,6 +4,7 @@
 
 #![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
 
+mod api_types;
 pub mod cluster_snapshot;
 pub mod node;
 pub mod frontend;

@@ -15,6 +15,7 @@ use sloop_wire::types::NodeId;
 use super::availability::Availability;
 use super::finding::Kind;
 use super::model::{Disk, NodeReport, Reports};
+use crate::api_types;
 
 /// Under load, a few hints are always pending, and replicas always differ briefly.
 const NORMAL_HINTS: u64 = 100;
@@ -279,7 +280,7 @@ impl Rules<'_> {
     fn layout_change(&self) -> Option<Finding> {
         let all: u64 = self.nodes.iter().filter_map(|node| node.stats.transfers).sum();
         let left: u64 = self.nodes.iter().filter_map(|node| node.stats.transfers_left).sum();
-        let summary = match self.view.change.as_deref().map(LayoutChange::from) {
+        let summary = match self.view.change.as_deref().map(api_types::layout_change) {
             Some(change) => format!("A change to layout {} is in progress ({})", change.to.number, change.step),
             None if left > 0 => "A layout change is in progress".to_owned(),
             None => return None,

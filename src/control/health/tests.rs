@@ -20,6 +20,7 @@ use super::availability::Availability;
 use super::model::{Disk, Outage};
 use super::report::load_findings;
 use super::{NodeReport, assess};
+use crate::api_types;
 use crate::timeseries::{CurrentStats, Sample, TimeSeries};
 
 const PARTITIONS: u16 = 64;
@@ -74,7 +75,7 @@ impl Cluster {
     fn stop(&mut self, indexes: &[usize]) {
         for &index in indexes {
             self.member(index).liveness = Liveness::Down;
-            self.nodes[index].liveness = Liveness::Down.into();
+            self.nodes[index].liveness = api_types::liveness(Liveness::Down);
             for report in &mut self.reports {
                 report.unreachable.insert(format!("n{index}"));
             }

@@ -13,6 +13,7 @@ use sloop_wire::types::NodeId;
 use super::access::AuthorizedRequest;
 use super::node_stats::{NodeStats, collect_stats};
 use super::{BASE64, Phase, Result, request, response};
+use crate::api_types;
 use crate::cluster_snapshot::ClusterSnapshot;
 use crate::health::{self, Reports, readiness};
 use crate::node::NodeContext;
@@ -59,7 +60,7 @@ pub(super) async fn ring(AuthorizedRequest { state, uri, .. }: AuthorizedRequest
         Some(ReplicaLocation {
             name: member.name.to_string(),
             address: member.address.to_string(),
-            liveness: member.liveness.into(),
+            liveness: api_types::liveness(member.liveness),
             core: member.cores.core_of(partition).0,
         })
     };
@@ -94,7 +95,7 @@ pub(crate) fn cluster_status(
             (None, Some(node)) => (node.zone.to_string(), node.weight),
             (None, None) => (String::new(), 1),
         };
-        let state = match record.map_or(MemberState::Staged, |record| record.state.into()) {
+        let state = match record.map_or(MemberState::Staged, |record| api_types::member_state(record.state)) {
             // A bootstrap node is in the layout before it is in the member table.
             MemberState::Staged if layout_index.is_some() => MemberState::Member,
             state => state,
@@ -107,7 +108,7 @@ pub(crate) fn cluster_status(
             version: stats.map(|stats| stats.version.clone()),
             max_cluster_version: record.map(|record| record.boot.max_version.0),
             state,
-            liveness: member.liveness.into(),
+            liveness: api_types::liveness(member.liveness),
             ready: is_ready(node, view, member, stats),
             zone,
             weight,
@@ -134,7 +135,7 @@ pub(crate) fn cluster_status(
             copies,
             partitions: layout.partitions(),
         },
-        change: view.change.as_deref().map(Into::into),
+        change: view.change.as_deref().map(api_types::layout_change),
         local_node: node.name.to_string(),
         health: health::assess(view, &nodes, &reports, &snapshot.clock_offsets),
         nodes,

@@ -9,6 +9,7 @@ use sloop_replication::ring::View;
 use super::access::AuthorizedRequest;
 use super::node_stats::{fan_out, millis, sort_by_name};
 use super::{Result, request, response};
+use crate::api_types;
 use crate::node::NodeContext;
 
 /// Maximum number of partitions that a node lists.
@@ -44,7 +45,7 @@ async fn local_repairs(node: &NodeContext, view: &View) -> Result<NodeRepairs> {
             leaves: 0,
             outliers: 0,
             age_ms: millis(divergence.age),
-            state: divergence.state.into(),
+            state: api_types::repair_state(divergence.state),
         });
         summary.partitions += 1;
         summary.leaves += divergence.leaves;
@@ -57,7 +58,7 @@ async fn local_repairs(node: &NodeContext, view: &View) -> Result<NodeRepairs> {
         leaves: divergence.leaves,
         is_outlier: divergence.is_outlier,
         repairs: divergence.unsuccessful_repairs,
-        state: divergence.state.into(),
+        state: api_types::repair_state(divergence.state),
     });
     let partitions = partitions.collect();
     let status = (node.status)();

@@ -16,6 +16,7 @@ use super::node_stats::{FANOUT_TIMEOUT, send_to_member};
 use super::request::VALUE_BYTES;
 use super::response::Base64;
 use super::{Result, kv, request, response};
+use crate::api_types;
 use crate::node::NodeContext;
 
 /// Number of bytes of each value that the response includes.
@@ -148,7 +149,7 @@ pub(super) async fn replicas(AuthorizedRequest { state, requester, uri, .. }: Au
     responses.extend(requests.join_all().await.into_iter().flatten());
     let statuses = replicas.iter().map(|replica| {
         let answered = responses.contains_key(&*replica.name);
-        ReplicaStatus { name: &replica.name, liveness: replica.liveness.into(), answered }
+        ReplicaStatus { name: &replica.name, liveness: api_types::liveness(replica.liveness), answered }
     });
     let replicas = statuses.collect();
     let (versions, variants) = merge_versions(&key, responses);

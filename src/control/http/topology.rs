@@ -20,6 +20,7 @@ use super::capacity::{MeanPartitionSize, Shortages, wait_for_reports};
 use super::node_stats::{NodeStats, collect_stats};
 use super::plan_warnings::{partition_warning, placement_warnings};
 use super::{ApiError, AppState, Phase, Result, request, response};
+use crate::api_types;
 use crate::node::NodeContext;
 
 /// A plan, what it means, and what can be done with it.
@@ -328,7 +329,7 @@ fn estimate(
     });
     let mut nodes: Vec<NodePlan> = nodes.collect();
     nodes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-    let mut staged: Vec<StagedChange> = plan.staged.iter().map(Into::into).collect();
+    let mut staged: Vec<StagedChange> = plan.staged.iter().map(api_types::staged_change).collect();
     if plan.next_replication != plan.replication {
         let [from, to] = [plan.replication, plan.next_replication].map(|replication| Some(replication.n.to_string()));
         staged.push(StagedChange {

@@ -12,6 +12,7 @@ use super::capacity::MeanPartitionSize;
 use super::node_stats::{NodeStats, collect_stats};
 use super::topology::transfer_millis;
 use super::{Phase, Result, request, response};
+use crate::api_types;
 use crate::cluster_snapshot::ClusterSnapshot;
 
 pub(super) async fn transfers(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
@@ -57,8 +58,8 @@ fn change_status(
         };
         nodes.push(TransferProgress {
             name: record.name.to_string(),
-            liveness: view.member(record.node).map_or(Liveness::Down, |member| member.liveness).into(),
-            progress: completed.into(),
+            liveness: api_types::liveness(view.member(record.node).map_or(Liveness::Down, |member| member.liveness)),
+            progress: api_types::change_progress(completed),
             is_waited_for: completed < required,
             lacks_space: stats.transferable_bytes == Some(0) && copies_left.is_some_and(|left| left > 0),
             transfers: stats.transfers,
@@ -72,5 +73,5 @@ fn change_status(
     nodes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     let mut waited_for = nodes.iter().filter(|node| node.is_waited_for);
     let estimated_left_ms = waited_for.try_fold(0, |max: u64, node| Some(max.max(node.estimated_left_ms?)));
-    ChangeStatus { change: change.into(), nodes, estimated_left_ms }
+    ChangeStatus { change: api_types::layout_change(change), nodes, estimated_left_ms }
 }

@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 
 use sloop_loadgen::now;
 use sloop_loadgen::workload::Rng;
-use sloop_replication::codec::peer_handshake::AuthRequest;
 use sloop_wire::types::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
@@ -205,7 +204,9 @@ impl Shared {
             return copy_bidirectional(&mut inbound, &mut outbound).await.map(drop);
         }
         let auth_request = read_handshake_message(&mut inbound).await?;
-        let Ok(Some((AuthRequest { node: peer, .. }, _))) = AuthRequest::decode(&auth_request) else {
+        // The request starts with the id of the node that sends it.
+        let Some(peer) = auth_request[MESSAGE_HEADER_BYTES..].first_chunk().map(|id| NodeId(u64::from_le_bytes(*id)))
+        else {
             return Err(Error::other("the peer did not identify itself"));
         };
         let (peer_reader, peer_writer) = inbound.split();

@@ -4,7 +4,6 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use sloop_loadgen::now;
-use sloop_replication::codec::peer_handshake::AuthRequest;
 use sloop_wire::types::NodeId;
 
 use super::{ACCEPTED, CHALLENGE, Delays, GOSSIP, MEMBERS, PEER, Proxy, Traffic};
@@ -49,9 +48,7 @@ impl Connection {
 
         let mut hello = [0; 17];
         hello[12] = kind;
-        let mut auth_request = bytes::BytesMut::new();
-        AuthRequest { boot_id: 0, node: NodeId::from_name("peer"), cluster: None, nonce: [1; 32], mac: [2; 32] }
-            .encode(&mut auth_request);
+        let auth_request = handshake_message(&NodeId::from_name("peer").0.to_le_bytes());
         transfer(&mut peer, &mut node, &handshake_message(&hello));
         transfer(&mut node, &mut peer, &handshake_message(&[CHALLENGE, 7]));
         transfer(&mut peer, &mut node, &auth_request);

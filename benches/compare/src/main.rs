@@ -37,8 +37,6 @@
 //! `redis-server`.
 //!
 //! All servers run for the whole benchmark, and are idle while another one is measured.
-//!
-//! The [`scale`] subcommand compares one node with RocksDB, with much more data than memory.
 
 mod case;
 mod config;
@@ -52,7 +50,6 @@ mod summary;
 mod servers;
 mod process;
 mod resp;
-mod scale;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -131,8 +128,6 @@ struct Options {
     /// print one JSON object, with the result of every round
     #[argh(switch)]
     json: bool,
-    #[argh(subcommand)]
-    scale: Option<scale::Options>,
 }
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
@@ -144,11 +139,7 @@ const INCONCLUSIVE_ADVICE: &str = "no conclusion for these cases: other programs
 
 fn main() -> ExitCode {
     let options: Options = argh::from_env();
-    let result = match &options.scale {
-        Some(options) => scale::benchmark(options),
-        None => run(&options),
-    };
-    let problems = result.unwrap_or_else(|error| vec![error.to_string()]);
+    let problems = run(&options).unwrap_or_else(|error| vec![error.to_string()]);
     for problem in &problems {
         note(problem);
     }

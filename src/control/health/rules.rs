@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sloop_admin_api::cluster::{LayoutChange, Liveness, MemberState, MemberStatus};
+use sloop_admin_api::cluster::{Liveness, MemberState, MemberStatus};
 use sloop_admin_api::format::age;
 use sloop_admin_api::health::{ClusterHealth, Finding, Goal, NoQuorum};
 use sloop_replication::limits::LATE_WRITE_MARGIN;

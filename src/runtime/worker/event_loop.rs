@@ -9,7 +9,7 @@
 //!
 //! Nothing is held back to form larger batches. Delaying commits helps some loads as much as it hurts others, and a
 //! delayed message would count as the peer's latency. A blocking `pwrite` on this thread would save CPU time, but lower
-//! the throughput. `benches/compare/syscalls.py` counts the system calls of a request.
+//! the throughput.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::fs;

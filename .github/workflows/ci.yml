@@ -19,9 +19,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tier: [lint, fast, slow, sim, system, fuzz]
+        tier: [lint, fast, slow, sim, system]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/toolchains
       - run: .ci/run setup ${{ matrix.tier }}
 
@@ -29,7 +29,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: .ci/run msrv
 
   nightly:
@@ -40,9 +40,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tier: [timing, interop, codegen, stress, upgrade, mutants, explore, release, models, arm64, distributions]
+        tier: [fuzz, timing, interop, codegen, stress, upgrade, mutants, explore, release, models, arm64, distributions]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
       - uses: ./.github/actions/toolchains

@@ -6,7 +6,7 @@ runs:
   steps:
     - run: rustup update stable
       shell: bash
-    - uses: actions/setup-python@v6
+    - uses: actions/setup-python@v7
       with:
         python-version: "3.15"
     - uses: actions/setup-go@v6
@@ -20,6 +20,9 @@ runs:
       with:
         distribution: temurin
         java-version: "25"
+    - uses: mamba-org/setup-micromamba@v3
+      with:
+        init-shell: none
     - name: Install Maven
       run: |
         version=3.10.3

@@ -1,7 +1,7 @@
 //! Decodes arbitrary cursors of the change feed. One that is accepted must survive a round trip.
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
 
-use libfuzzer_sys::fuzz_target;
+use sloop_fuzz::fuzz_target;
 use sloop_replication::changes::ChangeCursor;
 use sloop_wire::types::ClusterId;
 

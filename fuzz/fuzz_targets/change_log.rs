@@ -1,13 +1,13 @@
 //! Runs a change log through arbitrary appends, crashes and corruption. A reader must get every durable key, or be told
 //! that it has lost some.
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use libfuzzer_sys::fuzz_target;
+use sloop_fuzz::fuzz_target;
 use sloop_replication::causality::VersionSet;
 use sloop_replication::changes::{LogPosition, LogQuery};
 use sloop_replication::ids::{LogId, Lsn};

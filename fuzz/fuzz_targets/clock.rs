@@ -1,9 +1,9 @@
 //! Fuzzes the causality tracking of one key with several replicas and clients. Each step is checked against a naive
 //! model that stores full causal histories.
 
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
 
-use libfuzzer_sys::fuzz_target;
+use sloop_fuzz::fuzz_target;
 use sloop_replication::causality::naive::{Step, World};
 
 /// Maximum number of steps per input. Histories grow with every write and are compared in full, so longer inputs are

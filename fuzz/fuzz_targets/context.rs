@@ -1,9 +1,9 @@
 //! Fuzzes context tokens, which clients send back. No token may cause a panic, and an authentic token must be valid for
 //! one key of one cluster only.
 
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
 
-use libfuzzer_sys::fuzz_target;
+use sloop_fuzz::fuzz_target;
 use sloop_replication::causality::{Context, ContextKey};
 use sloop_wire::types::Key;
 

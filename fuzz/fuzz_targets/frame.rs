@@ -1,12 +1,12 @@
 //! Fuzzes everything that arrives on a connection: handshakes, client requests and responses, and peer RPCs. No input
 //! may cause a panic, and decoded messages must round-trip.
 
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
 
 use std::fmt::Debug;
 
 use bytes::BytesMut;
-use libfuzzer_sys::fuzz_target;
+use sloop_fuzz::fuzz_target;
 use sloop_replication::codec::peer::{
     MAX_PEER_FRAME_BYTES, decode_peer_request, decode_peer_response, encode_peer_error, encode_peer_request,
     encode_peer_response,

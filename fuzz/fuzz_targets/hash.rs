@@ -1,9 +1,9 @@
 //! Fuzzes the codec of hashes, whose bytes any client can put, and patches of them. No input may cause a panic, a hash
 //! has only one encoding, and a patch changes only its field.
 
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
 
-use libfuzzer_sys::fuzz_target;
+use sloop_fuzz::fuzz_target;
 use sloop_wire::message::{FieldChange, HashPatch, WriteMode, hash};
 use sloop_wire::types::Value;
 

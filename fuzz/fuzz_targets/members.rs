@@ -1,12 +1,12 @@
 //! Fuzzes everything that members exchange, and the persisted membership state. No input may cause a panic, and decoded
 //! messages must round-trip.
 
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
 
 use std::collections::BTreeSet;
 
 use bytes::BytesMut;
-use libfuzzer_sys::fuzz_target;
+use sloop_fuzz::fuzz_target;
 use sloop_replication::codec::auth::Secret;
 use sloop_replication::codec::gossip::{HEADER_BYTES, decode_packet, encode_packet};
 use sloop_replication::codec::members::{

@@ -4,7 +4,7 @@
 //! The first byte selects the input: a real log with random corruption, or records with random content and valid
 //! checksums, which random corruption alone would never produce.
 
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use libfuzzer_sys::fuzz_target;
+use sloop_fuzz::fuzz_target;
 use sloop_replication::causality::{
     AcceptorRecord, CreatedVersion, Floor, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write,
 };

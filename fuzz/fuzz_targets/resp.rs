@@ -2,12 +2,12 @@
 //! byte by byte. No command may cause a panic, an invalid request, or a reply that is not exactly one frame.
 //! The input also serves as a stored sorted set, since a client of the binary protocol can write any value.
 
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
 
 use bytes::{Bytes, BytesMut};
-use libfuzzer_sys::fuzz_target;
 use resp_rs::resp2::{self, Frame};
 use resp_rs::resp3;
+use sloop_fuzz::fuzz_target;
 use sloop_resp::{Args, Client, Clocks, Command, CommandId, Error, Parsed, Parser, ProgramRunner, credentials};
 use sloop_wire::message::{EditResult, Reply, Request};
 use sloop_wire::types::{Key, Value, WallTime};

@@ -1,11 +1,11 @@
 //! Fuzzes the Lua sandbox. No script may crash the process, get a reply that is not exactly one frame, or change what
 //! the next script sees.
 
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
 
 use bytes::Bytes;
-use libfuzzer_sys::fuzz_target;
 use resp_rs::resp2;
+use sloop_fuzz::fuzz_target;
 use sloop_resp::{Args, Client, Clocks, Command, CommandId, ProgramRunner};
 use sloop_wire::message::{EditResult, Reply, Request};
 use sloop_wire::types::WallTime;

@@ -1,9 +1,9 @@
 //! Fuzzes the simulator: the input selects the size of a small cluster, its fault rates, and the order of events. All
 //! invariants are checked.
 
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
 
-use libfuzzer_sys::fuzz_target;
+use sloop_fuzz::fuzz_target;
 use sloop_sim::{Options, Scenario, SimRng, run};
 
 fuzz_target!(|bytes: &[u8]| {

@@ -1,10 +1,10 @@
 //! Fuzzes the decoding of versions and layouts, which come from disk and from peers. No input may cause a panic,
 //! decoded values must round-trip, and merging versions must be idempotent and commutative.
 
-#![no_main]
+#![cfg_attr(fuzzing, no_main)]
 
 use bytes::BytesMut;
-use libfuzzer_sys::fuzz_target;
+use sloop_fuzz::fuzz_target;
 use sloop_replication::causality::encoding::{decode_versions, encode_versions, get_versions};
 use sloop_replication::codec::layout::{get_layout, put_layout};
 use sloop_wire::Reader;

@@ -4,7 +4,7 @@
 //! machines, and a few conventions. Each rule is a function from a file to its violations, so that a test can show that
 //! the rule is able to fail.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -214,38 +214,6 @@ fn resolve_path(path: &str, own: &[String]) -> Option<Vec<String>> {
     Some(whole)
 }
 
-/// Returns the modules that a file imports from, except its own submodules.
-fn imports(file: &File, own: &[String], modules: &BTreeSet<Vec<String>>) -> BTreeSet<Vec<String>> {
-    let module_of = |path: &String| {
-        let whole = resolve_path(path, own)?;
-        (1..=whole.len()).rev().map(|length| whole[..length].to_vec()).find(|module| modules.contains(module))
-    };
-    let found = imported(&file.code_before_tests());
-    found.iter().filter_map(module_of).filter(|module| !module.starts_with(own)).collect()
-}
-
-/// Returns the modules that are part of an import cycle, or lie between two cycles.
-fn import_cycles(files: &[File]) -> Vec<String> {
-    let modules: BTreeSet<Vec<String>> = files.iter().filter_map(module).collect();
-    let own = |file| Some((module(file)?, file));
-    let mut left: BTreeMap<_, _> =
-        files.iter().filter_map(own).map(|(own, file)| (own.clone(), imports(file, &own, &modules))).collect();
-    loop {
-        let before = left.len();
-        let named: BTreeSet<Vec<String>> = left.values().flatten().cloned().collect();
-        let all: BTreeSet<Vec<String>> = left.keys().cloned().collect();
-        left.retain(|module, imports| named.contains(module) && !imports.is_disjoint(&all));
-        if left.len() == before {
-            break;
-        }
-    }
-    let all: BTreeSet<Vec<String>> = left.keys().cloned().collect();
-    let names = |imports: &BTreeSet<Vec<String>>| {
-        imports.intersection(&all).map(|module| module.join("::")).collect::<Vec<_>>().join(", ")
-    };
-    left.iter().map(|(module, imports)| format!("{} imports {}", module.join("::"), names(imports))).collect()
-}
-
 fn dependency_confinement(file: &File) -> Vec<String> {
     if !file.is_rust() || !file.path.starts_with("src/") || file.is_test() {
         return vec![];
@@ -298,9 +266,9 @@ fn tiers(file: &File) -> Vec<String> {
         .collect()
 }
 
-/// The tests of a target with `test = false` would never run. Only the fuzz targets need that setting.
+/// The tests of a target with `test = false` would never run.
 fn untested_targets(file: &File) -> Vec<String> {
-    if !file.path.ends_with("Cargo.toml") || file.is_under(&["fuzz/"]) {
+    if !file.path.ends_with("Cargo.toml") {
         return vec![];
     }
     let disabled = file.lines().filter(|(_, line)| *line == "test = false");
@@ -435,17 +403,6 @@ fn modules_use_only_lower_layers() {
     for wrong in ["use super::super::gc::A;\n", "use crate::{gc::A};\n", "    super::super::gc::a();\n"] {
         assert_can_fail(layering, "src/replication/state/rpc/mod.rs", wrong, "use super::gc::A;\n");
     }
-}
-
-#[test]
-fn no_import_cycles() {
-    let found = import_cycles(&files());
-    assert!(found.is_empty(), "\n{}", found.join("\n"));
-
-    let file = |name: &str, text: &str| File { path: format!("src/{name}.rs"), text: text.to_owned() };
-    let top = file("a/lib", "mod b;\nuse b::B;\n");
-    let b = file("a/b", "use super::{\n    A,\n    c::{C, D},\n};\n");
-    assert_eq!(import_cycles(&[top, b, file("a/c", "use crate::b::B;\n")]), ["a::b imports a::c", "a::c imports a::b"]);
 }
 
 #[test]

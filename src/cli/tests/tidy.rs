@@ -78,7 +78,7 @@ const LEFTOVERS: [&str; 6] = [
     concat!("XX", "X"),
     concat!("todo", "!("),
     concat!("unimplemented", "!("),
-    // Some crates are tested without debug assertions, so such an assertion would never run.
+    // The crates are tested without debug assertions, so such an assertion would never run.
     concat!("debug", "_assert!("),
 ];
 

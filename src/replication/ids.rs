@@ -76,11 +76,14 @@ impl ClusterVersion {
     /// Adds the sums and floors of exact counters, the contexts that carry them, and the splices of registers.
     pub const FIFTH: ClusterVersion = ClusterVersion(5);
 
+    /// The formats of sloop 0.6.0.
+    pub const SIXTH: ClusterVersion = ClusterVersion(6);
+
     /// The oldest version at which this build runs.
-    pub const PREVIOUS: ClusterVersion = ClusterVersion::FOURTH;
+    pub const PREVIOUS: ClusterVersion = ClusterVersion::FIFTH;
 
     /// The newest version that this build supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::FIFTH;
+    pub const LATEST: ClusterVersion = ClusterVersion::SIXTH;
 
     /// Whether this build reads the formats of the version.
     pub fn is_supported(self) -> bool {

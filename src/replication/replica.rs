@@ -6,7 +6,6 @@ use sloop_wire::types::Key;
 
 use super::causality::{Version, VersionSet};
 use super::changes::LogQuery;
-use super::ids::ClusterVersion;
 use super::io::store::LocalStore;
 use super::io::{Cached, LoadMode, LoadResult, ScanPage, ScanResult};
 use super::limits::MAX_LONG_WAITING_MERGES;
@@ -62,8 +61,7 @@ pub(super) fn on_changes(state: &mut ShardState, reply_to: ReplyTo, query: LogQu
 /// Starts scanning a page for a peer's listing.
 pub(super) fn on_list(state: &mut ShardState, reply_to: ReplyTo, list: List) {
     state.pending_responses.insert(reply_to, PendingResponse::Listing(list.partition));
-    let standing =
-        if state.view.version >= ClusterVersion::FIFTH { state.voter_standing(list.partition) } else { None };
+    let standing = state.voter_standing(list.partition);
     state.scan(ScanPurpose::ServeList(reply_to.requester, standing), list.scan(state.ring));
 }
 

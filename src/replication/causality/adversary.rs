@@ -14,7 +14,6 @@ use sloop_wire::types::{ActorId, Dot, Key, Value};
 
 use crate::causality::encoding::{decode_versions, encode_versions};
 use crate::causality::{Context, ContextKey, DotRange, Supersedes, VersionSet, Write};
-use crate::ids::ClusterVersion;
 
 const REPLICAS: usize = 3;
 
@@ -108,7 +107,7 @@ impl Cluster {
         let dot = self.next_dot(index);
         match self.replicas[index].versions.create(dot, write(is_put, supersedes)) {
             Ok(created) => {
-                self.tokens.push(created.delta().context_token(self.context_key, &self.key, ClusterVersion::LATEST));
+                self.tokens.push(created.delta().context_token(self.context_key, &self.key));
                 self.replicas[index].versions = created.versions;
             }
             Err(limit) => assert!(is_put, "a delete was rejected: {limit}"),
@@ -121,7 +120,7 @@ impl Cluster {
         assert!(decode_versions(&encode_versions(versions)).as_ref() == Ok(versions), "the versions cannot be decoded");
         assert!(versions.as_slice().len() <= REPLICAS * (MAX_SIBLINGS + 1), "{} versions", versions.as_slice().len());
 
-        let token = versions.context_token(self.context_key, &self.key, ClusterVersion::LATEST);
+        let token = versions.context_token(self.context_key, &self.key);
         let response =
             ClientResponse::Single(Ok(Reply::Write(WriteResult { context: token.clone(), ..WriteResult::default() })));
         let mut frame = BytesMut::new();

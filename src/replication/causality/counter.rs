@@ -80,13 +80,6 @@ impl Counter {
         &mut self.0[index].1
     }
 
-    /// Adds to the newest entry of the dot's actor, or else to a new one.
-    pub(super) fn add(&mut self, dot: Dot, amount: i64) {
-        let newest = self.0.iter().map(|(id, _)| *id).rfind(|id| id.actor == dot.actor);
-        let entry = self.entry(newest.unwrap_or(EntryId { actor: dot.actor, start: dot.counter }));
-        *entry = Entry { clock: dot.counter, sum: entry.sum.wrapping_add(amount) };
-    }
-
     /// Resets the counter to `count`. The reset is later than all that the counter has seen, whatever its `time`.
     pub(super) fn set_count(&mut self, time: WallTime, count: i64) {
         let change = count.wrapping_sub(self.count());

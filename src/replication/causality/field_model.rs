@@ -8,7 +8,6 @@ use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 use super::encoding::{decode_versions, encode_versions};
 use super::{Context, ContextKey, Operation, PatchWrite, Replaced, Supersedes, VersionSet, Write, WriteEnvironment};
-use crate::ids::ClusterVersion;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
@@ -17,6 +16,12 @@ const MAX_STEPS: usize = 61;
 
 /// What the counter has from before cluster version 5.
 const OLD_COUNT: i64 = 1 << MAX_STEPS;
+
+/// A key with that count, in the format of cluster version 4.
+const OLD_COUNTER: &[u8] = b"\
+    \x05\x01\xff\xff\xff\xff\xff\xff\xff\xff\x00\x02\x00\xff\xff\xff\xff\xff\xff\xff\xff\x01\x81\x01\x02\x02\x01\x00\
+    \x6e\x21\x04\xff\xff\xff\xff\xff\xff\xff\xff\x01\x00\x00\x00\x00\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x00\
+    \x00\x00\x00\x00\x00\x00\x20\xff\xff\xff\xff\xff\xff\xff\xff\x02\x00\x01\x02";
 
 #[derive(Clone, Default)]
 struct Replica {
@@ -43,11 +48,8 @@ impl Replica {
     }
 
     fn with_old_count() -> Replica {
-        let patch = &Patch::new(Key::new("k").expect("a short key"), vec![("n".into(), FieldChange::Add(OLD_COUNT))]);
-        let mut patch = PatchWrite::for_test(patch, delete_at(0, Supersedes::All));
-        patch.environment.version = ClusterVersion::FOURTH;
-        let applied = VersionSet::default().patch(Dot { actor: ActorId(u64::MAX), counter: 1 }, patch);
-        Replica { versions: applied.expect("the key is small").versions, added: OLD_COUNT, ..Replica::default() }
+        let versions = decode_versions(OLD_COUNTER).expect("the versions are valid");
+        Replica { versions, added: OLD_COUNT, ..Replica::default() }
     }
 
     /// Takes two bits of `choices` for each field, and for the counter. Returns the last dot that it has used.
@@ -85,7 +87,7 @@ impl Replica {
     fn delete(&mut self, first: Dot, step: usize, reader: Option<&Replica>) -> Dot {
         let context = |reader: &Replica| {
             let (context_key, key) = (ContextKey::new(7), Key::new("k").expect("a short key"));
-            let token = reader.versions.context_token(context_key, &key, ClusterVersion::LATEST);
+            let token = reader.versions.context_token(context_key, &key);
             Context::decode(&token, context_key, &key).expect("the token is valid")
         };
         let supersedes = reader.map(context).map_or(Supersedes::All, Supersedes::Seen);

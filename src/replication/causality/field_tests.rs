@@ -13,24 +13,29 @@ use super::encoding::{decode_versions, encode_versions};
 use super::{
     Context, ContextKey, Operation, PatchWrite, Removals, Supersedes, Version, VersionSet, Write, WriteEnvironment,
 };
-use crate::ids::ClusterVersion;
 
 /// The grace period of puts and deletes.
 const GRACE: u64 = 100_000;
 
+/// A counter of cluster version 4: `n+100` at time 10.
+const OLD_COUNT: &str = "\
+    05010a000000000000000002000a0000000000000001810a020201006e21040a000000000000000100000000000000010000000000000064\
+    000000000000000a0000000000000002000a02";
+
+/// The same counter after `n+20` through another node at time 15.
+const LATE_OLD_ADD: &str = "\
+    05020a0000000000000000020b000000000000000002000b0000000000000001810f040201006e41040a0000000000000001000000000000\
+    00010000000000000064000000000000000b000000000000000100000000000000010000000000000014000000000000000b000000000000\
+    0002000f04";
+
 struct Replica {
     versions: VersionSet,
     last_dot: Dot,
-    version: ClusterVersion,
 }
 
 fn replicas<const N: usize>() -> [Replica; N] {
-    replicas_at(ClusterVersion::LATEST)
-}
-
-fn replicas_at<const N: usize>(version: ClusterVersion) -> [Replica; N] {
     let dot = |i| Dot { actor: ActorId(1 + i as u64), counter: 0 };
-    std::array::from_fn(|i| Replica { versions: VersionSet::default(), last_dot: dot(i), version })
+    std::array::from_fn(|i| Replica { versions: VersionSet::default(), last_dot: dot(i) })
 }
 
 fn sync(a: &mut Replica, b: &mut Replica) {
@@ -67,6 +72,10 @@ impl Replica {
         Dot { counter: self.last_dot.counter + 1, ..self.last_dot }
     }
 
+    fn merge_encoded(&mut self, versions: &str) {
+        self.versions = self.versions.join(&decode_versions(&hex::decode(versions).unwrap()).unwrap());
+    }
+
     fn patch(&mut self, now: u64, text: &str) {
         self.patch_with(now, text, |_| {});
     }
@@ -80,7 +89,6 @@ impl Replica {
         let expires_at = patch.options.expiry.map(|expiry| expiry.resolve(WallTime(now)).unwrap());
         let write = Write { written_at: WallTime(now), expires_at, ..Write::for_test(None, Supersedes::All) };
         let mut write = PatchWrite::for_test(&patch, write);
-        write.environment.version = self.version;
         adjust(&mut write);
         let applied = self.versions.patch(self.next_dot(), write)?;
         self.last_dot = applied.last;
@@ -104,8 +112,7 @@ impl Replica {
         let patch = Patch { copy: Some(Box::new(copy)), ..Patch::new(Key::new("k").unwrap(), Vec::new()) };
         let operation = Some(Operation::new(OperationId::new("restore").unwrap(), patch.digest()));
         let write = Write { written_at: WallTime(now), operation, ..Write::for_test(None, read) };
-        let mut write = PatchWrite::for_test(&patch, write);
-        write.environment.version = self.version;
+        let write = PatchWrite::for_test(&patch, write);
         let applied = self.versions.patch(self.next_dot(), write)?;
         self.last_dot = applied.last;
         self.versions = applied.versions;
@@ -113,7 +120,7 @@ impl Replica {
     }
 
     fn token(&self) -> Bytes {
-        self.versions.context_token(ContextKey::new(7), &Key::new("k").unwrap(), self.version)
+        self.versions.context_token(ContextKey::new(7), &Key::new("k").unwrap())
     }
 
     fn context(&self) -> Supersedes {
@@ -127,8 +134,8 @@ impl Replica {
     fn write(&mut self, now: u64, value: Option<&'static str>, supersedes: Supersedes, expires_at: Option<u64>) {
         let write = Write::for_test(value.map(|value| Value::new(value).unwrap()), supersedes);
         let write = Write { written_at: WallTime(now), expires_at: expires_at.map(WallTime), ..write };
-        let (version, gc_before) = (self.version, WallTime(now.saturating_sub(GRACE)));
-        let environment = WriteEnvironment { version, gc_before, ..WriteEnvironment::for_test(WallTime(now)) };
+        let gc_before = WallTime(now.saturating_sub(GRACE));
+        let environment = WriteEnvironment { gc_before, ..WriteEnvironment::for_test(WallTime(now)) };
         let replaced = self.versions.replace(self.next_dot(), write, &environment).unwrap();
         self.last_dot = replaced.last;
         self.versions = replaced.created.versions;
@@ -170,22 +177,20 @@ fn fields_and_counters_expire_together_unless_renewed() {
 
 #[test]
 fn copy_replaces_what_was_read_and_keeps_concurrent_adds() {
-    for version in [ClusterVersion::FOURTH, ClusterVersion::LATEST] {
-        let [mut a, mut b] = replicas_at(version);
-        a.patch(10, "old=1 n+100 gone+1 until:50");
-        sync(&mut a, &mut b);
-        a.restore(20, "=y =x@70 n=text n#7 pears=1 pears=2 plums=3@60 until:90", a.context()).unwrap();
-        assert_eq!(a.get(20), "=x =y n=7 n=text pears=1 pears=2 plums=3");
-        b.patch(21, "n+1");
-        sync(&mut a, &mut b);
-        assert_eq!(a.get(59), "=x =y n=8 n=text pears=1 pears=2 plums=3");
-        assert_eq!([a.get(70), a.get(90)], ["=y n=8 n=text pears=1 pears=2", "=y"]);
+    let [mut a, mut b] = replicas();
+    a.patch(10, "old=1 n+100 gone+1 until:50");
+    sync(&mut a, &mut b);
+    a.restore(20, "=y =x@70 n=text n#7 pears=1 pears=2 plums=3@60 until:90", a.context()).unwrap();
+    assert_eq!(a.get(20), "=x =y n=7 n=text pears=1 pears=2 plums=3");
+    b.patch(21, "n+1");
+    sync(&mut a, &mut b);
+    assert_eq!(a.get(59), "=x =y n=8 n=text pears=1 pears=2 plums=3");
+    assert_eq!([a.get(70), a.get(90)], ["=y n=8 n=text pears=1 pears=2", "=y"]);
 
-        a.restore(80, "n#-1", a.context()).unwrap();
-        assert_eq!(a.get(1_000), "n=-1", "the copy has no TTL");
-        let expired = a.restore(85, "=x n#1 until:85", a.context());
-        assert!(matches!(expired, Err(ServerError::AlreadyExpired { .. })), "{expired:?}");
-    }
+    a.restore(80, "n#-1", a.context()).unwrap();
+    assert_eq!(a.get(1_000), "n=-1", "the copy has no TTL");
+    let expired = a.restore(85, "=x n#1 until:85", a.context());
+    assert!(matches!(expired, Err(ServerError::AlreadyExpired { .. })), "{expired:?}");
 }
 
 #[test]
@@ -357,21 +362,20 @@ fn count_is_the_sum_of_the_adds_that_the_remove_had_not_seen() {
         |replica| replica.write(30, Some("v"), Supersedes::All, Some(31)),
         |replica| replica.write(30, None, Supersedes::Seen(replica.versions.context()), None),
     ];
-    // The upgrade is finalized before the first add, before the remove, or not at all.
-    let (old, new) = (ClusterVersion::FOURTH, ClusterVersion::FIFTH);
-    let versions = [(new, new), (old, new), (old, old)];
-    for (remove, (before, after)) in removals.into_iter().flat_map(|remove| versions.map(|it| (remove, it))) {
-        let [mut a, mut b] = replicas_at(before);
+    for remove in removals {
+        let [mut a, mut b] = replicas();
+        a.merge_encoded(OLD_COUNT);
         a.patch(10, "n+1000");
         b.patch(11, "n+-1000");
         sync(&mut a, &mut b);
         b.patch(20, "n+1");
-        a.version = after;
         remove(&mut a);
         assert_eq!((a.get(35).as_str(), a.deletion().is_some()), ("", true));
         a.patch(40, "n+1");
         sync(&mut a, &mut b);
         assert_eq!(a.get(50), "n=2");
+        a.merge_encoded(LATE_OLD_ADD);
+        assert_eq!(a.get(50), "n=22");
     }
 }
 
@@ -403,16 +407,36 @@ fn late_remove_resets_a_busy_counter_unless_it_has_been_reset_since() {
 }
 
 #[test]
-fn removed_counters_of_version_4_are_forgotten_by_age_and_by_number() {
-    let [mut a] = replicas_at(ClusterVersion::FOURTH);
-    for round in 1..MAX_FIELDS as u64 + 10 {
-        a.patch(round, &format!("n{round}+1 -n{}", round - 1));
-    }
-    assert_eq!(a.versions.as_slice().len(), MAX_FIELDS + 2);
-    assert!(!a.versions.as_slice().iter().any(|version| version.field().is_some_and(|field| &*field.name == "n1")));
+fn removed_counter_of_version_4_is_forgotten_after_the_grace_period() {
+    let [mut a] = replicas();
+    a.merge_encoded(OLD_COUNT);
     a.write(2_000, Some("v"), Supersedes::All, None);
-    a.patch_with(3_000, "a=1", |patch| patch.environment.gc_before = WallTime(1_999));
-    assert_eq!((a.get(3_000).as_str(), a.versions.as_slice().len()), ("=v a=1", 4));
+    for (gc_before, is_remembered) in [(1_999, true), (2_000, false)] {
+        a.patch_with(3_000, "a=1", |patch| patch.environment.gc_before = WallTime(gc_before));
+        assert_eq!((a.get(3_000).as_str(), a.versions.has_old_counters()), ("=v a=1", is_remembered));
+    }
+}
+
+#[test]
+fn counter_of_version_4_expires_with_its_key() {
+    let [mut a] = replicas();
+    a.merge_encoded(OLD_COUNT);
+    a.patch(20, "until:50");
+    assert_eq!([a.get(49), a.get(50)], ["n=100", ""]);
+    a.patch(60, "n+1");
+    assert_eq!(a.get(60), "n=1");
+    a.merge_encoded(LATE_OLD_ADD);
+    assert_eq!(a.get(60), "n=1");
+}
+
+#[test]
+fn copy_replaces_only_the_count_of_version_4_that_was_read() {
+    let [mut a] = replicas();
+    a.merge_encoded(OLD_COUNT);
+    a.restore(20, "n#7", a.context()).unwrap();
+    assert_eq!(a.get(20), "n=7");
+    a.merge_encoded(LATE_OLD_ADD);
+    assert_eq!(a.get(20), "n=27");
 }
 
 #[test]
@@ -495,18 +519,16 @@ fn concurrent_removes_take_what_either_has_seen() {
 
 #[test]
 fn counts_and_contexts_of_version_4_keep_their_meaning() {
-    let [mut a, mut b] = replicas_at(ClusterVersion::FOURTH);
-    a.patch(10, "n+100");
+    let [mut a, mut b] = replicas();
+    a.merge_encoded(OLD_COUNT);
     let old_context = a.context();
     sync(&mut a, &mut b);
-    a.version = ClusterVersion::FIFTH;
     a.patch(11, "n+1");
     sync(&mut a, &mut b);
     assert_eq!(b.get(12), "n=101");
     a.write(13, None, old_context, None);
     assert_eq!(a.get(14), "n=1");
-    // This node has not heard of the new version yet.
-    b.patch(15, "n+20");
+    b.merge_encoded(LATE_OLD_ADD);
     sync(&mut a, &mut b);
     assert_eq!(a.get(16), "n=21");
     a.patch(17, "n+300");
@@ -545,8 +567,9 @@ fn add_is_rejected_if_it_overflows_and_concurrent_adds_saturate() {
         sync(&mut a, &mut b);
         assert_eq!(a.get(16), format!("n={}", limit - step));
     }
-    let [mut old] = replicas_at(ClusterVersion::FOURTH);
-    old.patch(10, &format!("n+{}", i64::MAX));
+    let [mut old] = replicas();
+    old.merge_encoded(OLD_COUNT);
+    old.patch(10, &format!("n+{}", i64::MAX - 100));
     assert_eq!(old.try_patch(11, "n+1", |_| {}), Err(EditError::Overflow.into()));
 }
 

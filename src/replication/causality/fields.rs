@@ -20,7 +20,6 @@ use super::key_ttl::{Expiries, generation_of};
 use super::sums::Count;
 use super::version_set::is_replaced;
 use super::{KeyTtl, Marker, Removals, Sum, Version, VersionExtras, VersionSet, Write, WriteEnvironment, resets};
-use crate::ids::ClusterVersion;
 
 /// A patch, and what its coordinator knows about the time.
 #[derive(Clone, Debug)]
@@ -32,7 +31,7 @@ pub struct PatchWrite<'a> {
     pub write: Write,
     /// The timestamps of the versions that are later than the patch, which a set or remove keeps.
     pub later: Range<WallTime>,
-    /// The cluster version, and what has expired or may be collected.
+    /// What has expired or may be collected.
     pub environment: WriteEnvironment<'a>,
 }
 
@@ -66,8 +65,6 @@ struct Scan<'a> {
     actor: ActorId,
     written_at: WallTime,
     later: Range<WallTime>,
-    /// Whether the patch creates sums.
-    has_sums: bool,
     expiries: Expiries,
     removals: Cow<'a, Removals>,
     /// The versions that are removed, rather than replaced by a newer state.
@@ -107,7 +104,7 @@ impl VersionSet {
         }
         let ttl_end = patch.ttl_end();
         let PatchWrite { patch, mut write, later, environment } = patch;
-        let WriteEnvironment { expired_by, gc_before, version: cluster_version, .. } = environment;
+        let WriteEnvironment { expired_by, gc_before, .. } = environment;
         let written_at = write.written_at;
         let field_expiry = if ttl_end.is_none() { write.expires_at } else { None };
         write.expires_at = None;
@@ -117,9 +114,8 @@ impl VersionSet {
         let expiries = Expiries::of(&self.versions);
         let expired_at = expiries.passed_by(expired_by);
         let unexpired = self.with_expired_counters_reset(expired_at, written_at)?;
-        let has_sums = cluster_version >= ClusterVersion::FIFTH;
         let removals = Removals::after_expiry(&self.versions, expired_at);
-        let mut scan = Scan { actor: first.actor, written_at, later, has_sums, expiries, removals, removed: vec![] };
+        let mut scan = Scan { actor: first.actor, written_at, later, expiries, removals, removed: vec![] };
         let mut versions: SmallVec<Version, 1> = SmallVec::with_capacity(self.versions.len() + targets.len() + 2);
         let mut replaced = VersionSet { history: self.history.clone(), ..VersionSet::default() };
         let mut keeps_later = false;
@@ -175,11 +171,11 @@ impl VersionSet {
         let mut dot = first;
         let mut may_grow = false;
         let mut has_new_counter = false;
-        for (name, mut target) in targets.into_iter().filter(|(_, target)| *target.change != FieldChange::Remove) {
+        for (name, target) in targets.into_iter().filter(|(_, target)| *target.change != FieldChange::Remove) {
             let is_counter = !matches!(target.change, FieldChange::Set(_));
             may_grow |= target.own_sum.is_none();
             has_new_counter |= is_counter && target.count.is_empty() && target.counter.is_empty();
-            let (value, sum) = target.new_value(dot, cluster_version)?;
+            let (value, sum) = target.new_value(dot)?;
             // An add never has a TTL of its own.
             let has_own_ttl = !is_counter || sum.is_some_and(|sum| sum.start == Sum::BASE);
             let extras = VersionExtras {
@@ -326,9 +322,6 @@ impl<'a> Target<'a> {
             (FieldChange::Set(_), is_counter) => !is_counter,
             (FieldChange::Add(_) | FieldChange::SetCount(_), false) => false,
             (FieldChange::Add(_), true) => self.extends(version, scan),
-            (FieldChange::SetCount(_), true) if !scan.has_sums && version.sum().is_none() => {
-                self.extends(version, scan)
-            }
             (FieldChange::Remove | FieldChange::SetCount(_), _) => {
                 scan.removed.push(version);
                 true
@@ -342,8 +335,7 @@ impl<'a> Target<'a> {
         let is_extended = match version.sum() {
             Some(sum) => {
                 // All adds of a sum expire together.
-                let is_extended = scan.has_sums
-                    && version.dot.actor == scan.actor
+                let is_extended = version.dot.actor == scan.actor
                     && sum.start != Sum::BASE
                     && self.own_sum.is_none()
                     && !scan.expiries.has_expired(version, scan.written_at)
@@ -357,7 +349,7 @@ impl<'a> Target<'a> {
                 if let Some(entries) = version.entries() {
                     self.counter.merge(entries);
                 }
-                !scan.has_sums
+                false
             }
         };
         // Keep the newest timestamp that is not in the future, so that a late add makes no count expire early.
@@ -367,28 +359,22 @@ impl<'a> Target<'a> {
         is_extended
     }
 
-    fn new_value(&mut self, dot: Dot, cluster_version: ClusterVersion) -> Result<(Value, Option<Sum>), ServerError> {
+    fn new_value(&self, dot: Dot) -> Result<(Value, Option<Sum>), ServerError> {
         let new_sum = |start, total| Sum { start, started_at: self.written_at, total };
-        let has_sums = cluster_version >= ClusterVersion::FIFTH;
         match *self.change {
             FieldChange::Set(_) if self.kept >= MAX_SIBLINGS => {
-                return Err(VersionLimit::Siblings { siblings: self.kept + 1, max: MAX_SIBLINGS }.into());
+                Err(VersionLimit::Siblings { siblings: self.kept + 1, max: MAX_SIBLINGS }.into())
             }
-            FieldChange::Set(ref value) => return Ok((value.clone(), None)),
+            FieldChange::Set(ref value) => Ok((value.clone(), None)),
             FieldChange::Add(amount) if !self.count.has_room_for(self.counter.count(), amount) => {
-                return Err(EditError::Overflow.into());
+                Err(EditError::Overflow.into())
             }
-            FieldChange::Add(amount) if has_sums => {
+            FieldChange::Add(amount) => {
                 let sum = self.own_sum.unwrap_or(new_sum(dot.counter, 0));
-                return Ok((Value::default(), Some(Sum { total: sum.total.wrapping_add(amount.into()), ..sum })));
+                Ok((Value::default(), Some(Sum { total: sum.total.wrapping_add(amount.into()), ..sum })))
             }
-            FieldChange::SetCount(count) if has_sums => {
-                return Ok((Value::default(), Some(new_sum(Sum::BASE, count.into()))));
-            }
-            FieldChange::Add(amount) => self.counter.add(dot, amount),
-            FieldChange::SetCount(count) => self.counter.set_count(self.written_at, count),
+            FieldChange::SetCount(count) => Ok((Value::default(), Some(new_sum(Sum::BASE, count.into())))),
             FieldChange::Remove => unreachable!("a remove creates no value"),
         }
-        Ok((self.counter.encode()?, None))
     }
 }

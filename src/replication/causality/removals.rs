@@ -14,7 +14,6 @@ use super::digest::Digest;
 use super::key_ttl::{self, Expiries, RemovedTtl};
 use super::sums::SumId;
 use super::{Context, CounterFloor, CreatedVersion, DotRange, Marker, Supersedes, Version, VersionSet, Write};
-use crate::ids::ClusterVersion;
 
 /// The floors of removed sums, and the TTLs of deleted fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,8 +33,6 @@ pub struct WriteEnvironment<'a> {
     pub expired_by: WallTime,
     /// What was deleted by this time has outlived the grace period of tombstones.
     pub gc_before: WallTime,
-    /// Selects the formats.
-    pub version: ClusterVersion,
     /// The sums that a sweep (`gc/floors.rs`) has proven to be closed, sorted.
     pub closed_sums: &'a [(ActorId, u64)],
 }
@@ -57,7 +54,7 @@ impl WriteEnvironment<'_> {
     /// Creates an environment with an exact clock, in which nothing is forgotten for its age.
     #[cfg(any(test, feature = "test-util"))]
     pub fn for_test(now: WallTime) -> WriteEnvironment<'static> {
-        WriteEnvironment { expired_by: now, gc_before: WallTime(0), version: ClusterVersion::LATEST, closed_sums: &[] }
+        WriteEnvironment { expired_by: now, gc_before: WallTime(0), closed_sums: &[] }
     }
 }
 
@@ -236,26 +233,22 @@ impl VersionSet {
         write: &Write,
         environment: &WriteEnvironment,
     ) -> Result<(Context, Vec<RemovedTtl>), ContextError> {
-        let has_ttls = environment.version >= ClusterVersion::FIFTH;
         let mut seen = Context { last_write: write.written_at, ..Context::default() };
         let mut known_ttls = None;
-        let mut removals = match &write.supersedes {
+        let removals = match &write.supersedes {
             Supersedes::All => Removals::replacing(self),
             Supersedes::Nothing | Supersedes::NothingInRestore => Removals::default(),
             Supersedes::Seen(context) => {
                 (seen.last_write, seen.awaited) = (context.last_write, context.awaited.clone());
                 // The writer's TTL may have been replaced since, which a coordinator knows if it has seen as much.
                 // After the grace period, the key may even have been collected and started again.
-                if has_ttls && (self.history.covers_all(&context.history) || seen.last_write <= environment.gc_before) {
+                if self.history.covers_all(&context.history) || seen.last_write <= environment.gc_before {
                     let covered = self.versions.iter().filter(|version| context.history.covers(version.dot));
                     known_ttls = Some(key_ttl::removed(covered, self.logical_time()));
                 }
                 context.removals.clone().ok_or(ContextError::TooManyCounters)?
             }
         };
-        if !has_ttls {
-            removals.ttls.clear();
-        }
         let ttls = known_ttls.unwrap_or_else(|| removals.ttls.clone());
         Ok((Context { removals: Some(removals), ..seen }, ttls))
     }

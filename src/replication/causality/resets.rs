@@ -6,13 +6,11 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use sloop_wire::limits::MAX_FIELDS;
 use sloop_wire::message::{Field, VersionLimit};
 use sloop_wire::types::{Dot, Value, WallTime};
 
 use super::counter::Counter;
 use super::{CreatedVersion, Marker, Supersedes, Version, VersionExtras, VersionSet, Write, WriteEnvironment};
-use crate::ids::ClusterVersion;
 
 impl VersionSet {
     /// Works like [`VersionSet::create`], but also resets the counters that the write replaces, and forgets those that
@@ -163,22 +161,17 @@ pub(super) fn reset_all<'a>(
     Ok(markers)
 }
 
-/// Returns the removed counters that a key forgets: those that have outlived the grace period and, while more can be
-/// created, the oldest ones beyond [`MAX_FIELDS`].
+/// Returns the removed counters that a key forgets, because they have outlived the grace period.
 pub(super) fn forgettable<'a>(
     versions: impl Iterator<Item = &'a Version> + Clone,
     environment: &WriteEnvironment,
 ) -> BTreeSet<Field> {
-    let until = environment.gc_before;
-    let max = if environment.version < ClusterVersion::FIFTH { MAX_FIELDS } else { usize::MAX };
-    let mut markers = versions.clone().filter(|version| version.is_removed_counter()).enumerate();
-    if !markers.any(|(i, marker)| i >= max || marker.written_at <= until) {
+    let is_old = |marker: &Version| marker.written_at <= environment.gc_before;
+    if !versions.clone().any(|version| version.is_removed_counter() && is_old(version)) {
         return BTreeSet::new();
     }
     let counters = counters(versions);
     let removed = counters.chunk_by(is_same_field).filter(|versions| !is_visible(versions));
-    let mut removed = Vec::from_iter(removed.filter_map(|versions| versions.last()));
-    removed.sort_by_key(|marker| (marker.written_at, marker.logical_time));
-    let count = removed.partition_point(|marker| marker.written_at <= until).max(removed.len().saturating_sub(max));
-    removed[..count].iter().filter_map(|marker| marker.field().cloned()).collect()
+    let latest = removed.filter_map(|versions| versions.last());
+    latest.filter(|marker| is_old(marker)).filter_map(|marker| marker.field().cloned()).collect()
 }

@@ -7,13 +7,11 @@ use sloop_wire::limits::{MAX_RESTORED_FIELDS, MAX_RESTORED_SIBLINGS, MAX_SIBLING
 use sloop_wire::message::{Expiry, SavedValue, ServerError, VersionLimit, parse_integer};
 use sloop_wire::types::{Dot, OperationId};
 
-use super::counter::Counter;
 use super::version_set::is_replaced;
 use super::{
     AppliedPatch, DotRange, KeyTtl, Marker, Operation, PatchWrite, Replaced, Sum, Version, VersionExtras, VersionSet,
     Write,
 };
-use crate::ids::ClusterVersion;
 
 impl VersionSet {
     /// Replaces what the writer of `patch` has read with `values`, which must be valid.
@@ -41,8 +39,6 @@ impl VersionSet {
         let mut after = created.versions;
         let logical_time = after.logical_time();
 
-        let mut old_counters = Vec::from_iter(after.versions.iter().filter(|it| it.entries().is_some()).cloned());
-        old_counters.sort_by(|left, right| left.field().cmp(&right.field()));
         let mut dot = last;
         for (i, saved) in (0_u64..).zip(values) {
             let mut value = Some(saved.value.clone());
@@ -59,19 +55,8 @@ impl VersionSet {
                 }
                 Some(field) if field.is_counter => {
                     let count = parse_integer(saved.value.as_bytes()).unwrap_or_default();
-                    if environment.version >= ClusterVersion::FIFTH {
-                        let base = Sum { start: Sum::BASE, started_at: written_at, total: count.into() };
-                        (value, extras.marker) = (Some(Default::default()), Some(Box::new(Marker::Sum(base))));
-                    } else if saved.expires_at.is_some() {
-                        let (needed, active) = (ClusterVersion::FIFTH.0, environment.version.0);
-                        return Err(ServerError::NotFinalized { needed, active });
-                    } else {
-                        let rest = &old_counters[old_counters.partition_point(|old| old.field() < Some(field))..];
-                        let same = rest.iter().take_while(|old| old.field() == Some(field));
-                        let mut counter = Counter::of(same.filter_map(Version::entries));
-                        counter.set_count(written_at, count);
-                        value = Some(counter.encode()?);
-                    }
+                    let base = Sum { start: Sum::BASE, started_at: written_at, total: count.into() };
+                    (value, extras.marker) = (Some(Default::default()), Some(Box::new(Marker::Sum(base))));
                 }
                 Some(_) if saved.is_key_ttl() => {
                     let until = extras.expires_at.take().unwrap_or(KeyTtl::NEVER);

@@ -7,7 +7,6 @@ use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 use super::naive::{Step, World};
 use super::*;
-use crate::ids::ClusterVersion;
 use crate::limits::MAX_REPLACED_OPERATIONS;
 
 fn context_key() -> ContextKey {
@@ -429,7 +428,7 @@ fn truncated_context_still_covers_the_versions() {
     let versions = VersionSet::new(history, vec![]).unwrap().create(last, put("v", Supersedes::All)).unwrap().versions;
     let retried =
         versions.context().for_deduplicated_retry(OperationHash(1), 1, [last]).encode(context_key(), &key("k"));
-    for token in [versions.context_token(context_key(), &key("k"), ClusterVersion::LATEST), retried] {
+    for token in [versions.context_token(context_key(), &key("k")), retried] {
         assert!(token.len() <= MAX_CONTEXT_BYTES, "{} bytes", token.len());
         assert!(Context::decode(&token, context_key(), &key("k")).unwrap().history().covers(last));
     }

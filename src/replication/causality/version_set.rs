@@ -13,7 +13,6 @@ use super::key_ttl::Expiries;
 use super::sized_versions::SizedVersions;
 use super::{CausalHistory, Context, ContextKey, DotRange, Operation, OperationHash, Removals, Version};
 use crate::causality::digest::Digest;
-use crate::ids::ClusterVersion;
 use crate::limits::MIN_LARGE_SET_BYTES;
 
 /// The versions of a key that no write has replaced, and the history of all dots seen so far. The delta of a write has
@@ -166,15 +165,12 @@ impl VersionSet {
     }
 
     /// Encodes [`VersionSet::context`] as a context token, truncating a history that is too long.
-    pub fn context_token(&self, context_key: ContextKey, key: &Key, version: ClusterVersion) -> Bytes {
+    pub fn context_token(&self, context_key: ContextKey, key: &Key) -> Bytes {
         let history = fit_in_token(&self.history, self.versions.iter().map(|version| version.dot));
         if self.versions.iter().any(|version| version.marker().is_some()) {
             let mut context = self.context();
             if let Cow::Owned(truncated) = history {
                 context.history = truncated;
-            }
-            if let Some(removals) = context.removals.as_mut().filter(|_| version < ClusterVersion::FIFTH) {
-                removals.ttls.clear();
             }
             return context.encode(context_key, key);
         }

@@ -20,7 +20,6 @@ use sloop_wire::types::NodeId;
 use super::catch_up::{self, Poll, Step};
 use super::context::{Progress, RequestContext};
 use crate::changes::{ChangeCursor, LogPage, LogPosition, LogQuery, MemberPosition, ReadState};
-use crate::ids::ClusterVersion;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult};
 use crate::quorum::Quorums;
 use crate::ring::{Standing, View};
@@ -54,9 +53,6 @@ impl PendingChanges {
             return Err(ServerError::QuorumNotMet { needed: 1, got: 0 });
         }
         let mut cursor = if request.cursor == ListChanges::BARRIER {
-            if !has_barriers(view) {
-                return Err(ServerError::NotFinalized { needed: ClusterVersion::FIFTH.0, active: view.version.0 });
-            }
             ChangeCursor::default()
         } else if is_first_page(&request) {
             new_cursor(view)
@@ -230,7 +226,7 @@ impl PendingChanges {
     fn catch_up(&mut self, cx: &mut RequestContext, mut page: ChangedKeys, responsive: BTreeSet<NodeId>) -> Progress {
         let has_all_logs = page.unresponsive == 0;
         let is_wanted = self.request.is_catching_up() || (has_all_logs && self.cursor.has_losses());
-        if is_wanted && !page.has_more && has_barriers(&cx.state.view) {
+        if is_wanted && !page.has_more {
             match catch_up::advance(cx, &mut self.cursor, &self.request.prefix, responsive, has_all_logs) {
                 Step::Reply(status) => page.catch_up = Some(status),
                 Step::Poll(poll) => {
@@ -273,7 +269,7 @@ impl PendingChanges {
             let is_at_end = !is_full && count == blocks.len();
             blocks.truncate(count);
             has_more |= !is_at_end;
-            let is_skipped = member.state == ReadState::Unknown && !is_first_page(&self.request) && has_barriers(view);
+            let is_skipped = member.state == ReadState::Unknown && !is_first_page(&self.request);
             member.is_lost |= is_lost;
             member.is_skipped |= is_skipped;
             has_new_loss |= is_lost || is_skipped;
@@ -293,7 +289,7 @@ impl PendingChanges {
         if has_new_loss {
             on_loss(&mut self.cursor, voids_proof);
         }
-        if !has_more && unresponsive == 0 && !(has_barriers(view) && self.cursor.has_losses()) {
+        if !has_more && unresponsive == 0 && !self.cursor.has_losses() {
             self.cursor.replicas = replica_count(view);
             self.cursor.forget_losses();
         }
@@ -328,13 +324,12 @@ impl PendingChanges {
 
     /// Completes a page with the cursor, the quorum and, if the consumer has asked for it, the status.
     fn make_reply(&self, state: &ShardState, page: ChangedKeys) -> Reply {
-        let reports_status = self.request.is_catching_up() && has_barriers(&state.view);
         Reply::Changes(ChangedKeys {
             cursor: self.cursor.encode(state.view.cluster, &self.request.prefix),
             // No page is complete until the other logs have made up for a lost one.
-            unresponsive: page.unresponsive.max((has_barriers(&state.view) && self.cursor.has_losses()).into()),
+            unresponsive: page.unresponsive.max(self.cursor.has_losses().into()),
             quorum: read_quorum(state.quorums),
-            catch_up: reports_status.then(|| page.catch_up.unwrap_or_default()),
+            catch_up: self.request.is_catching_up().then(|| page.catch_up.unwrap_or_default()),
             ..page
         })
     }
@@ -359,7 +354,7 @@ fn update_members(cursor: &mut ChangeCursor, view: &View) {
     let unread = MemberPosition::new(0, ReadState::At(LogPosition::default()));
     // A cursor of cluster version 4 does not say which logs it has skipped.
     let is_known = |member: &MemberPosition| member.is_skipped || member.state == ReadState::Unknown;
-    if has_barriers(view) && cursor.skipped > 0 && !cursor.members.values().any(is_known) {
+    if cursor.skipped > 0 && !cursor.members.values().any(is_known) {
         for member in cursor.members.values_mut() {
             member.is_skipped = true;
         }
@@ -391,10 +386,6 @@ fn on_loss(cursor: &mut ChangeCursor, voids_proof: bool) {
         barrier.is_stale = true;
         barrier.proof.take_if(|_| voids_proof);
     }
-}
-
-fn has_barriers(view: &View) -> bool {
-    view.version >= ClusterVersion::FIFTH
 }
 
 fn too_few_members(members: usize, got: usize) -> ServerError {

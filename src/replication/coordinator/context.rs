@@ -10,8 +10,7 @@ use sloop_wire::types::{Instant, Key, NodeId};
 use super::late_writes::LateWrites;
 use super::regions::StalledGateways;
 use crate::collections::timers::Timers;
-use crate::ids::ClusterVersion;
-use crate::peer::{PeerRequest, PeerResponse, Rejection};
+use crate::peer::PeerRequest;
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, RequestRpc, Requester, RpcPurpose, SubrequestId};
 
@@ -102,12 +101,6 @@ impl RequestContext<'_> {
     /// Replies with an error, and counts the request as a quorum failure.
     pub(super) fn fail_quorum(&mut self, error: ServerError) {
         self.state.stats.quorum_failures += 1;
-        // A node of an earlier version would pass this error on, rather than try the next coordinator.
-        if matches!((&error, self.requester()), (ServerError::NoMajority { .. }, Requester::Peer(_)))
-            && self.state.view.version < ClusterVersion::FIFTH
-        {
-            return self.state.respond(self.requester(), PeerResponse::Rejected(Rejection::NoData));
-        }
         self.reply(Err(error));
     }
 

@@ -17,7 +17,6 @@ use sloop_wire::timeouts::{BYPASS_DELAY, DEFAULT_HEDGE_DELAY, FALLBACK_DELAY, MA
 use sloop_wire::types::{ActorId, Instant, NodeId, OperationId};
 
 use super::context::{Progress, RequestContext};
-use crate::ids::ClusterVersion;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, has_large_value};
 use crate::quorum::{FORWARDED_LOCAL_QUORUM, Quorums};
 use crate::ring::{Layout, View};
@@ -80,13 +79,6 @@ impl Forward {
             let bytes = [id_prefix.0, id].map(u64::to_le_bytes).concat();
             *operation = Some(OperationId::new(bytes).expect("16 bytes are a valid operation id"));
         }
-        // A node of sloop 0.4 does not say that it has refused a strict patch, which could then not be sent again.
-        if let Request::Patch(patch) = &mut request
-            && std::mem::take(&mut patch.seeks_majority)
-            && state.view.version < ClusterVersion::FIFTH
-        {
-            patch.options.strict = patch.is_lookup;
-        }
         let partition = request.partition(state.ring);
         let needed = state.required_responses(partition, request.options().quorum, request.is_write());
         let mut forward = Forward {
@@ -114,10 +106,6 @@ impl Forward {
     pub(super) fn send_to_next(&mut self, cx: &mut RequestContext) -> Progress {
         if self.last_tried.is_some() && !cx.reply_to.has_time_to_fail_over(cx.now()) {
             self.candidates.clear();
-        }
-        let is_copy = matches!(self.request, Request::Patch(Patch { copy: Some(_), .. }));
-        if (self.is_lookup() || is_copy) && cx.state.view.version < ClusterVersion::FIFTH {
-            self.candidates.retain(|node| *node == cx.state.view.me);
         }
         match self.candidates.pop_front() {
             // This node was a fallback when the candidates were chosen, but the layout has changed since.
@@ -158,9 +146,6 @@ impl Forward {
         if self.is_patch() && !self.candidates.is_empty() {
             // A coordinator that is cut off from the replicas has to give the patch up in time for the next one.
             timeout = timeout.min((timeout / 2).max(STRAGGLER_TIMEOUT + self.network_time));
-        }
-        if let Request::ListKeys(list) = &mut *request {
-            list.with_values &= cx.state.view.version >= ClusterVersion::FIFTH;
         }
         if let Some(options) = request.options_mut() {
             options.age_ms = cx.reply_to.arrival.first_sent.age_ms(cx.now());
@@ -333,11 +318,6 @@ impl Forward {
 
     fn is_patch(&self) -> bool {
         matches!(self.request, Request::Patch(_))
-    }
-
-    fn is_lookup(&self) -> bool {
-        matches!(self.request, Request::Patch(Patch { is_lookup: true, .. }))
-            || self.attempts_so_far().is_lookup(&self.request)
     }
 
     fn hedge_delay(&self) -> Duration {

@@ -56,7 +56,7 @@ impl LocalWrite {
             (dot, last, created, context.encode(state.context_key, &spec.key))
         } else {
             let created = stored.create(first, write)?;
-            let context = created.delta().context_token(state.context_key, &spec.key, state.view.version);
+            let context = created.delta().context_token(state.context_key, &spec.key);
             (first, first, created, context)
         };
         state.actor.mark_dots_used(first, last);
@@ -165,5 +165,5 @@ fn environment<'a>(state: &'a ShardState, key: &Key) -> WriteEnvironment<'a> {
     let expired_by = state.view.clock.earliest_time_at(state.now);
     let grace_ms = u64::try_from(state.tombstone_grace.as_millis()).unwrap_or(u64::MAX);
     let gc_before = WallTime(expired_by.0.saturating_sub(grace_ms));
-    WriteEnvironment { expired_by, gc_before, version: state.view.version, closed_sums: state.sweeps.closed_sums(key) }
+    WriteEnvironment { expired_by, gc_before, closed_sums: state.sweeps.closed_sums(key) }
 }

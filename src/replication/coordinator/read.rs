@@ -693,7 +693,7 @@ pub(super) fn read_result(state: &ShardState, key: &Key, versions: &VersionSet, 
         siblings: versions.siblings_and_steps(now, &mut count_steps),
         count_steps,
         fields_expire_at: versions.fields_expire_at(now),
-        context: versions.context_token(state.context_key, key, state.view.version),
+        context: versions.context_token(state.context_key, key),
         quorum,
         replica_names: Vec::new(),
     }
@@ -715,8 +715,5 @@ fn list_versions(state: &ShardState, key: &Key, versions: &VersionSet) -> Versio
             .or(version.expires_at()),
         operation: version.operation().map(|operation| operation.id.clone()),
     });
-    VersionList {
-        versions: infos.collect(),
-        context: versions.context_token(state.context_key, key, state.view.version),
-    }
+    VersionList { versions: infos.collect(), context: versions.context_token(state.context_key, key) }
 }

@@ -18,7 +18,6 @@ use super::leader::Subject;
 use super::sweep::is_round_leader;
 use super::{GarbageCollector, is_stable};
 use crate::causality::{SumId, VersionSet};
-use crate::ids::ClusterVersion;
 use crate::io::{Cached, LoadMode};
 use crate::peer::PeerResponse;
 use crate::state::ShardState;
@@ -87,8 +86,7 @@ impl GarbageCollector {
     /// Starts a sweep of the key with the most floors, among those whose partition can run a round.
     pub(super) fn start_sweep(&mut self, state: &mut ShardState) {
         let is_possible = |partition: Partition| {
-            state.view.version >= ClusterVersion::FIFTH
-                && is_round_leader(state, partition)
+            is_round_leader(state, partition)
                 && is_stable(state, partition)
                 && self.backlogs.get(&partition).is_none_or(|backlog| !backlog.has_page_in_progress())
         };

@@ -17,7 +17,6 @@ use super::io::MembershipEvent;
 use super::local_table::LocalTable;
 use super::member_table::{CompletedStep, MemberRecord, MemberState, Progress};
 use super::timers::Env;
-use crate::ids::ClusterVersion;
 use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 
 /// The current layout and, during a change, the pending one.
@@ -216,9 +215,8 @@ impl LayoutTracker {
                 ChangeStep::Transfer
             }
             Some(CompletedStep::Ready) => ChangeStep::Read,
-            Some(CompletedStep::Read) if table.version() >= ClusterVersion::FIFTH => ChangeStep::Gather,
-            Some(CompletedStep::Read | CompletedStep::Gather | CompletedStep::Switched | CompletedStep::Cleanup)
-            | None => {
+            Some(CompletedStep::Read) => ChangeStep::Gather,
+            Some(CompletedStep::Gather | CompletedStep::Switched | CompletedStep::Cleanup) | None => {
                 return self.accept(Layouts { current: pending, pending: None }, CompletedStep::Switched);
             }
         };

@@ -27,7 +27,7 @@ use super::tracker::QuorumTracker;
 use crate::causality::{Ballot, Splice};
 use crate::collections::table::Table;
 use crate::collections::timers::Timers;
-use crate::ids::{ClusterVersion, Lsn};
+use crate::ids::Lsn;
 use crate::io::Cached;
 use crate::io::store::LocalStore;
 use crate::limits::MIN_BALLOT_DELAY;
@@ -508,7 +508,7 @@ impl ActiveKey {
         let counter = cx.state.ballots.next_counter(cx.state.now.instant);
         let register = batch.into_register(ballot, counter).with_parent(parent);
         let register = Arc::new(register).with_voter(cx.state.view.me);
-        let base = newest.as_deref().filter(|_| cx.state.view.version >= ClusterVersion::FIFTH);
+        let base = newest.as_deref();
         let splice = base.and_then(|base| Splice::between(base, &register, cx.state.min_spliced_bytes)).map(Arc::new);
         let (newest, lsn) = cx.state.merge_vote(&self.key, &register, splice.clone(), newest);
         self.request_votes(cx, ballot, VoteKind::Accept { register, splice, fits_reserve }, lsn);

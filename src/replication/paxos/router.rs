@@ -24,7 +24,7 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 
 use super::writers::{Writers, check_client_id};
 use crate::collections::timers::Timers;
-use crate::ids::{ClusterVersion, RequestId};
+use crate::ids::RequestId;
 use crate::io::SenderState;
 use crate::io::store::{AdmissionError, LocalStore};
 use crate::limits::{FULL_ACCEPTOR_MEMORY, MAX_FORWARD_DELAY, MIN_BULK_VALUE_BYTES, MIN_LARGE_SET_BYTES, WAIT_MARGIN};
@@ -125,7 +125,7 @@ impl Router {
             return state.reply(reply_to.requester, Err(error));
         }
         if let Requester::Client(_) = reply_to.requester
-            && let Err(error) = check_version(state, &request).and_then(|()| accept_client_id(state, &mut request))
+            && let Err(error) = accept_client_id(state, &mut request)
         {
             return state.reply(reply_to.requester, Err(error));
         }
@@ -584,20 +584,8 @@ fn accept_client_id(state: &ShardState, request: &mut Request) -> Result<(), Ser
     if !id.is_opaque() {
         return check_client_id(id, request.options().retry, state.cluster_time());
     }
-    // An older proposer would evict the result early.
-    if state.view.version < ClusterVersion::FIFTH {
-        return Err(ServerError::NotFinalized { needed: ClusterVersion::FIFTH.0, active: state.view.version.0 });
-    }
     if let Some(options) = request.options_mut() {
         options.retry = true;
-    }
-    Ok(())
-}
-
-/// Rejects a pipeline, a patch or a write on condition of a value while there may be nodes that do not know it.
-fn check_version(state: &ShardState, request: &Request) -> Result<(), ServerError> {
-    if state.view.version < ClusterVersion::FIFTH && (request.is_pipeline() || request.needs_hashes()) {
-        return Err(ServerError::NotFinalized { needed: ClusterVersion::FIFTH.0, active: state.view.version.0 });
     }
     Ok(())
 }

@@ -26,7 +26,6 @@ use crate::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, decode_peer_response, encode_peer_error,
     encode_peer_response,
 };
-use crate::ids::ClusterVersion;
 use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::background_work::BackgroundWork;
@@ -746,22 +745,22 @@ fn stored() -> Vec<Sample> {
     };
     let register =
         Register { ballot: BALLOT, revision: 1_000, results: vec![result], forgotten: 4, voter: Some(NodeId(7)) };
-    let patched = |versions: &VersionSet, first, patch, write, version| {
-        let mut patch = PatchWrite::for_test(patch, write);
-        patch.environment.version = version;
-        versions.patch(first, patch).unwrap().versions
-    };
     // The field a=2, and a counter n=-2 in the format that only cluster version 3 wrote.
     let fields = "07010a000000000000000003000a00000000000000018100010101006101320a00000000000000028100010201006e180a00\
                   0000000000000200000000000000feffffffffffffff0a000000000000000304000104006f702d3185035558f2f6c455";
     let fields = decode_versions(&hex::decode(fields).unwrap()).unwrap();
-    let patch = &Patch::new(key("k"), vec![("m".into(), FieldChange::Add(1)), ("n".into(), FieldChange::Remove)]);
+    // The same key at cluster version 4, after a patch with a TTL has added 1 to m and removed n.
+    let markers = "\
+        0b020a0000000000000000030b000000000000000004000a00000000000000018100010101006101320b000000000000000181050302\
+        01006d21040b000000000000000100000000000000010000000000000001000000000000000b00000000000000028005030301006e30\
+        0000000000000000050000000000000002000000000000000a000000000000000200000000000000feffffffffffffff0b0000000000\
+        0000038005030400090b0000000000000004100503015bc5bff682c91777";
+    let markers = decode_versions(&hex::decode(markers).unwrap()).unwrap();
     let write =
         Write { written_at: WallTime(5), expires_at: Some(WallTime(9)), ..Write::for_test(None, Supersedes::All) };
-    let markers = patched(&fields, dot(0xb, 1), patch, write.clone(), ClusterVersion::FOURTH);
     let patch =
         &Patch::new(key("k"), vec![("m".into(), FieldChange::Add(-300)), ("n".into(), FieldChange::SetCount(1))]);
-    let sums = patched(&VersionSet::default(), dot(0xa, 1), patch, write, ClusterVersion::FIFTH);
+    let sums = VersionSet::default().patch(dot(0xa, 1), PatchWrite::for_test(patch, write)).unwrap().versions;
     let environment = WriteEnvironment::for_test(WallTime(6));
     let removals = sums.replace(dot(0xb, 1), Write::for_test(None, Supersedes::All), &environment).unwrap();
     vec![

@@ -11,7 +11,6 @@ use sloop_wire::types::NodeId;
 
 use super::world::World;
 use super::{SEEDS, seconds};
-use crate::ids::ClusterVersion;
 use crate::membership::{
     AdminCommand, ChangeKind, CommandError, CompletedStep, MemberState, MembershipEvent, NodeRejection,
 };
@@ -433,7 +432,6 @@ fn loser_of_concurrent_commits_is_staged_again() {
 fn change_ends_only_when_all_members_have_gathered() {
     for seed in SEEDS {
         let mut world = World::new(seed);
-        world.max_version = ClusterVersion::FIFTH;
         world.start_standalone("n0");
         world.join("n1", 0).unwrap();
         world.until("all agree", 20, |world| world.agree(2) && world.is_idle(2));

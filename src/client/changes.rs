@@ -89,7 +89,7 @@ pub struct ChangePage {
     /// Whether this and the earlier pages reflect every full write that was acknowledged before the page was requested.
     pub is_complete: bool,
     /// Whether the nodes that responded had no further changes. After [`Changes::catch_up`], it also waits for the
-    /// proof, unless the cluster has not been upgraded to 0.5.
+    /// proof.
     pub is_caught_up: bool,
     /// Whether this and the earlier pages reflect every write that was acknowledged, with the default W or more, before
     /// the last call of [`Changes::catch_up`]. It is set on one page.

@@ -83,8 +83,6 @@ pub(super) struct SharedConnectionState {
     /// The round-trip time in milliseconds, which is 0 within one site.
     pub rtt_ms: AtomicU32,
     pub clock: Arc<TransferClock>,
-    /// Whether the node has [`Features::LOOKUP`].
-    pub has_lookup: bool,
 }
 
 /// Measures a connection's round-trip time: first from the TCP handshake, and then from pings that precede requests.
@@ -250,12 +248,10 @@ async fn connect_to_resolved(
     let (stream, welcome, read_buffer, connect_time) = outcome??;
     debug!(node = address, name = welcome.node, core = welcome.core.0, "connected");
     let (reader, writer) = stream.into_split();
-    let has_lookup = welcome.features.contains(Features::LOOKUP);
     let remote = Arc::new(SharedConnectionState {
         node: Some(NodeId::from_name(&welcome.node)),
         seed_index,
         address,
-        has_lookup,
         ..SharedConnectionState::default()
     });
     let now = Instant::now();
@@ -430,23 +426,9 @@ impl Connection {
     }
 
     fn write_request(&mut self, queued: QueuedRequest) {
-        let QueuedRequest { mut request, timeout, responder } = queued;
+        let QueuedRequest { request, timeout, responder } = queued;
         if responder.is_closed() {
             return;
-        }
-        // A node of sloop 0.4 would refuse these, but its failure would leave the outcome unknown.
-        let is_new = |request: &Request| request.is_pipeline() || request.needs_hashes();
-        if !self.welcome.features.contains(Features::HASHES) && request.requests().iter().any(is_new) {
-            return drop(responder.send(Err(ServerError::NotFinalized { needed: 5, active: 4 }.into())));
-        }
-        if let ClientRequest::Single(Request::ListKeys(list)) = &mut request {
-            list.with_values &= self.welcome.features.contains(Features::LISTED_VALUES);
-        }
-        if let [Request::Patch(Patch { is_lookup, copy, .. }), ..] = request.requests()
-            && ((*is_lookup && !self.remote.has_lookup)
-                || (copy.is_some() && !self.welcome.features.contains(Features::COPIES)))
-        {
-            return drop(responder.send(Err(ServerError::NotFinalized { needed: 5, active: 4 }.into())));
         }
         if let [copy @ Request::Patch(Patch { copy: Some(_), .. })] = request.requests()
             && let (bytes, max) = (FRAME_HEADER_BYTES + request_bytes(copy), self.welcome.limits.request_bytes as usize)

@@ -97,11 +97,11 @@ impl Attempts {
         self.last.seeks_majority && !self.write.is_search_over()
     }
 
-    /// Returns whether the search has led to a node that cannot write or is too old, which must not fail the request.
+    /// Returns whether the search has led to a node that cannot write, which must not fail the request.
     fn is_unfit_for_search(&self, error: &Error) -> bool {
         let is_unfit = matches!(
             error,
-            Error::Server(ServerError::DiskFull | ServerError::WalFailed { .. } | ServerError::NotFinalized { .. })
+            Error::Server(ServerError::DiskFull | ServerError::WalFailed { .. })
         );
         is_unfit && self.is_searching() && self.last_resort.is_some()
     }
@@ -270,13 +270,6 @@ impl Client {
                 delay = delay.or(Some(Duration::ZERO));
                 // Boxed, to keep the futures of all other requests small.
                 Box::pin(self.continue_search(request, &mut state)).await;
-            } else if is_copy(request) && matches!(error, Error::Server(ServerError::NotFinalized { .. })) {
-                // Another node may have been upgraded already.
-                let attempts = &mut *state.attempts;
-                attempts.tried_nodes.extend(attempts.last.node);
-                let search = self.find_coordinator(request, &attempts.tried_nodes, state.deadline, timeout);
-                attempts.next_node = Box::pin(search).await;
-                delay = attempts.next_node.map(|_| Duration::ZERO);
             } else if is_quorum_failure {
                 let attempts = &mut *state.attempts;
                 if attempts.tried_nodes.len() > MAX_QUORUM_RETRIES {
@@ -375,19 +368,14 @@ impl Client {
         }
         let max_delay = max_start_delay(request, hedge_after, replicas().nth(1).is_some());
         // Without an operation ID, a write that a strict attempt has stored could not go on to the fallbacks.
-        let wants_majority = request.requests().first().is_some_and(|first| attempts.write.seeks_majority(first))
+        let is_strict = request.requests().first().is_some_and(|first| attempts.write.seeks_majority(first))
             && is_idempotent(request)
             && table.may_seek_majority(request);
-        // A node of sloop 0.4 does not say that a refused write has left nothing behind.
-        let seeks_majority = |handle: &ConnectionHandle| {
-            wants_majority && (handle.remote.has_lookup || !is_patch(request) || attempts.is_lookup(request))
-        };
         let describe = |handle: &ConnectionHandle| LastAttempt {
             node: handle.remote.node,
-            seeks_majority: seeks_majority(handle),
+            seeks_majority: is_strict,
         };
-        let prepare = |handle: &ConnectionHandle, write: WriteAttempts, max_delay: Option<Duration>, remaining| {
-            let is_strict = seeks_majority(handle);
+        let prepare = |write: WriteAttempts, max_delay: Option<Duration>, remaining| {
             let mut node_timeout = remaining;
             if is_strict && !write.is_search_over() {
                 let replicas = table.topology.as_ref().map_or(USUAL_REPLICAS, |ring| ring.replication_factor);
@@ -408,7 +396,7 @@ impl Client {
             let handle = handle?;
             let timer = handle.remote.clock.start_timer();
             let transfer_time = || timer.elapsed().min(limit - deadline);
-            let response = pin!(send(&handle, prepare(&handle, attempts.write, max_delay, deadline - Instant::now())));
+            let response = pin!(send(&handle, prepare(attempts.write, max_delay, deadline - Instant::now())));
             let response = timeout_excluding(deadline, transfer_time, response).await;
             state.attempts.last = describe(&handle);
             state.deadline += transfer_time();
@@ -421,7 +409,7 @@ impl Client {
             let second = second_timer.get().map_or(Duration::ZERO, TransferTimer::elapsed);
             first_timer.elapsed().max(second).min(limit - deadline)
         };
-        let first = send(handle, prepare(handle, attempts.write, max_delay, deadline - Instant::now()));
+        let first = send(handle, prepare(attempts.write, max_delay, deadline - Instant::now()));
         let second = || {
             let mut excluded = [&tried_nodes[..], &avoided, &[node]].concat();
             if !table.has_other_than(&excluded) {
@@ -436,7 +424,7 @@ impl Client {
             let (node, handle) = self.route(&table, request, &excluded)?;
             let mut write = attempts.write;
             write.on_unknown_outcome();
-            let response = send(handle, prepare(handle, write, None, deadline + transfer_time() - Instant::now()));
+            let response = send(handle, prepare(write, None, deadline + transfer_time() - Instant::now()));
             let second_timer = &second_timer;
             Some((node, async move {
                 debug!(node = handle.remote.address, "hedging");
@@ -630,15 +618,6 @@ fn retry_delay(error: &Error, request: &ClientRequest, backoff: Duration) -> Opt
 /// Returns whether a node can recognize the request's earlier attempts, or does not need to.
 fn is_idempotent(request: &ClientRequest) -> bool {
     request.requests().iter().all(|request| !request.is_write() || request.operation().is_some())
-}
-
-/// Returns whether a request is a patch, or a batch of patches.
-fn is_patch(request: &ClientRequest) -> bool {
-    matches!(request.requests(), [Request::Patch(_), ..])
-}
-
-fn is_copy(request: &ClientRequest) -> bool {
-    matches!(request.requests(), [Request::Patch(patch)] if patch.copy.is_some())
 }
 
 /// Returns whether an error is a reason to try another node.

@@ -54,7 +54,7 @@ impl<'a> Runs<'a> {
             Ok(Reply::Group(outcomes)) if (1..=self.length).contains(&outcomes.len()) => {
                 self.replies.extend(outcomes.into_iter().map(|outcome| outcome.map_err(Error::from)));
             }
-            // The cluster may be too old, or any one of the writes may be the reason.
+            // Any one of the writes may be the reason.
             Err(error) if is_write && self.length > 1 && !error.may_have_written() => self.is_refused = true,
             reply => self.replies.extend(repeat_n(reply, self.length)),
         }

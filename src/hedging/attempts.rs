@@ -58,7 +58,6 @@ impl WriteAttempts {
             return;
         }
         if let Request::Patch(patch) = request {
-            patch.seeks_majority |= is_strict;
             patch.is_lookup |= self.is_lookup;
         }
         if let Some(options) = request.options_mut() {

@@ -112,6 +112,7 @@ const PATCH_FLAGS: [(bool, PatchTtl); 6] = [
     (true, PatchTtl::PerField),
 ];
 const LOOKUP: u8 = 8;
+/// The clients of sloop 0.5 set this flag, which has no effect.
 const SEEKS_MAJORITY: u8 = 16;
 const COPY: u8 = 32;
 
@@ -283,7 +284,6 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             put_write_options(out, patch.options);
             put_variant(out, &PATCH_FLAGS, (patch.is_restore, patch.ttl));
             *out.last_mut().expect("the flags were just written") |= flag(patch.is_lookup, LOOKUP)
-                | flag(patch.seeks_majority, SEEKS_MAJORITY)
                 | flag(patch.copy.is_some(), COPY);
             put_operation(out, patch.operation.as_ref());
             put_list(out, patch.changes.iter(), |out, (name, change)| {
@@ -423,9 +423,9 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
             let changes = from.list("fields of a patch", MAX_FIELDS, 3, |from| {
                 Ok((from.str("field name", MAX_FIELD_NAME_BYTES)?.into(), get_field_change(from)?))
             })?;
-            let (is_lookup, seeks_majority) = (flags & LOOKUP != 0, flags & SEEKS_MAJORITY != 0);
+            let is_lookup = flags & LOOKUP != 0;
             let copy = if flags & COPY == 0 { None } else { Some(Box::new(get_copy(from)?)) };
-            Request::Patch(Patch { key, changes, copy, ttl, is_restore, is_lookup, seeks_majority, operation, options })
+            Request::Patch(Patch { key, changes, copy, ttl, is_restore, is_lookup, operation, options })
         }
         EDIT => Request::Edit(Edit {
             key: from.key()?,

@@ -380,17 +380,6 @@ def test_patch_of_a_name_that_a_put_has_stored_twice_is_visible(client):
     assert client.get("=twice").fields == {b"a": b"new"}
 
 
-def test_older_node_cannot_patch_a_linearizable_key(client, key, monkeypatch):
-    monkeypatch.setattr("sloop._pool.HASHES", 0)
-    with pytest.raises(ServerError, match="too old") as raised:
-        client.patch("=patched", add={"n": 1})
-    assert raised.value.nothing_written
-    assert (raised.value.code, raised.value.first, raised.value.second) == (37, 5, 4)
-    pipeline = client.pipeline().patch("=patched", add={"n": 1}).patch(key, add={"n": 1})
-    refused, added = pipeline.execute(raise_on_error=False)
-    assert refused.code == 37 and isinstance(added, sloop.WriteResult)
-
-
 def test_update_does_not_replace_fields(client, key):
     client.put(key, "v1")
     client.patch(key, add={"logins": 41})

@@ -60,8 +60,6 @@ pub struct Patch {
     /// Only looks for an earlier attempt, and never applies the patch. It succeeds once W nodes have that attempt, and
     /// fails with [`ServerError::QuorumNotMet`] if it finds none. It needs an operation id.
     pub is_lookup: bool,
-    /// Says that the patch is strict only because its client is looking for a majority, and may be sloppy otherwise.
-    pub seeks_majority: bool,
     /// The client's id for this patch, by which a retry is recognized.
     pub operation: Option<OperationId>,
     /// [`Patch::ttl`] says what the expiry applies to.
@@ -90,7 +88,6 @@ impl Patch {
             ttl: PatchTtl::Key,
             is_restore: false,
             is_lookup: false,
-            seeks_majority: false,
             operation: None,
             options,
         }

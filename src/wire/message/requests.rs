@@ -402,12 +402,6 @@ impl Request {
         }
     }
 
-    /// Whether the request or one of its parts patches a linearizable key or has the mode [`WriteMode::Present`], which
-    /// sloop 0.4 cannot decode.
-    pub fn needs_hashes(&self) -> bool {
-        self.parts().iter().any(|part| part.hash_patch().is_some() || part.mode() == Some(&WriteMode::Present))
-    }
-
     /// Whether the request is a conditional write or an edit, which both depend on the key's current value.
     #[inline]
     fn depends_on_value(&self) -> bool {

@@ -49,8 +49,8 @@ COPY_BANDWIDTH = 1_000_000
 USUAL_REPLICAS = 3
 # After these errors, another coordinator may succeed.
 NODE_FAILURES = frozenset({wire.SHUTTING_DOWN, wire.NO_MAJORITY, wire.QUORUM_NOT_MET})
-# A search for a majority also passes over a node that cannot write or is too old.
-UNFIT_CODES = frozenset({wire.DISK_FULL, wire.WAL_FAILED, wire.NOT_FINALIZED})
+# A search for a majority also passes over a node that cannot write.
+UNFIT_CODES = frozenset({wire.DISK_FULL, wire.WAL_FAILED})
 # A listing pipelines the requests for this many partitions, because even an empty one costs a round trip.
 PARTITIONS_IN_FLIGHT = 64
 # That number doubles while the pages have at most this many keys on average, and take at most this part of the timeout.
@@ -166,17 +166,6 @@ class _Call:
 
 def _may_have_had_effect(request: Request[Any], response: object) -> bool:
     return not response.nothing_written if isinstance(response, Error) else request.kind in wire.WRITES
-
-
-def _missing_feature(request: Request[Any], features: int) -> str | None:
-    """Returns what a request needs that a node with these features cannot do."""
-    if request.is_lookup and not features & wire.LOOKUP:
-        return "look up a patch"
-    if request.kind == wire.PIPELINE and not features & wire.LOOKUP:
-        return "run a pipeline"
-    if not features & wire.HASHES and request.needs_hashes:
-        return "patch a linearizable key, or write on condition that it has a value"
-    return None
 
 
 class Core:
@@ -312,9 +301,7 @@ class Core:
     def _strict_timeout(self, call: _Call, connection: Connection, deadline: float, timeout: float) -> float | None:
         """Returns the timeout of a write's next attempt, or None unless that is strict in order to find a majority."""
         request, session, router = call.request, connection.session, self.pool.router
-        # A node of sloop 0.4 does not say that a refused write has left nothing behind.
-        may_be_refused = session.welcome.features & wire.LOOKUP or request.kind != wire.PATCH
-        if not may_be_refused or not router.may_seek_majority(request):
+        if not router.may_seek_majority(request):
             return None
         # Only a minority of the replicas can be cut off from the majority.
         replicas = router.ring.replication_factor if router.ring else USUAL_REPLICAS
@@ -341,10 +328,6 @@ class Core:
                 for call in calls:
                     call.connection = await pool.checkout(call.request, call.tried, deadline, held, call.next_node)
                     call.next_node = None
-                    if missing := _missing_feature(call.request, call.connection.session.welcome.features):
-                        message = f"the node is too old to {missing}: upgrade all nodes, then finalize the upgrade"
-                        call.response = ServerError(wire.NOT_FINALIZED, 5, 4, message)
-                        continue
                     groups.setdefault(call.connection, []).append(call)
                     if call.seeks_majority:
                         call.request.strict_timeout = self._strict_timeout(

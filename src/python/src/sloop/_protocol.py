@@ -75,7 +75,7 @@ TOUCH, ADD, PATCH_HASH = b"\0", b"\1", b"\5"
 SET_FIELD, REMOVE_FIELD, ADD_TO_FIELD = b"\0", b"\1", b"\2"
 # The flag of a patch that clears the TTL.
 CLEAR_TTL = b"\2"
-_LOOK_UP, _SEEKS_MAJORITY = 8, 16
+_LOOK_UP = 8
 
 # Flags in responses.
 _HEDGED, _DEGRADED, _BEHIND_CONTEXT, _SATURATED, _HAS_NAMES, _HAS_FIELDS, _HAS_KEY_TTL = 1, 2, 4, 8, 16, 32, 64
@@ -91,7 +91,6 @@ ALREADY_EXPIRED = 6
 PRECONDITION_FAILED = 32
 EDIT_REJECTED = 33
 OPERATION_AHEAD = 35
-NOT_FINALIZED = 37
 UNAUTHORIZED = 40
 PERMISSION_DENIED = 42
 INVALID_CURSOR = 50
@@ -189,11 +188,6 @@ class Request[T]:
     def is_linearizable(self) -> bool:
         return self.key[:1] == b"="
 
-    @property
-    def needs_hashes(self) -> bool:
-        """Whether a node needs the feature HASHES to decode the request."""
-        return self.mode == IF_PRESENT or (self.kind == EDIT and self.tail.startswith(PATCH_HASH))
-
     def encode(self, request_id: int, deadline: float, now: float) -> bytes:
         """Returns the frame for one attempt, which the node must answer within `deadline` seconds."""
         body = self.head
@@ -216,8 +210,7 @@ class Request[T]:
             if age_ms > 0:
                 body += U32.pack(age_ms)
             if self.kind == PATCH:
-                seeks_majority = self.strict_timeout is not None
-                body += bytes([self.mode[0] | _LOOK_UP * self.is_lookup | _SEEKS_MAJORITY * seeks_majority])
+                body += bytes([self.mode[0] | _LOOK_UP * self.is_lookup])
             else:
                 body += self.mode
             if self.operation is not None:

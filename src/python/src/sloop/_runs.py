@@ -89,7 +89,7 @@ class Runs:
         if _stops_key(response):
             return [response]
         if isinstance(response, Error) and sent.kind in wire.WRITES:
-            # The cluster may be too old, or any one of the requests may be the reason.
+            # Any one of the requests may be the reason.
             self._limit = 1
             return []
         if sent.kind != wire.PIPELINE:

@@ -249,7 +249,6 @@ fn patch() -> BoxedStrategy<Request> {
                 ttl,
                 is_restore,
                 is_lookup: options.retry,
-                seeks_majority: options.strict,
                 operation,
                 options,
             })

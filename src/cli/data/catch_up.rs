@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_client::{ChangePage, Changes, Client, Error, ServerError};
+use sloop_client::{ChangePage, Changes, Client, Error};
 use sloop_wire::message::ListChanges;
 use tokio::time::{Instant, sleep};
 
@@ -15,9 +15,6 @@ const NOTE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Progress dips when a shard misses a poll. If it stays lower for this long, the work has started again.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
-
-const UNPROVEN_NOTE: &str = "sloop: note: until the upgrade to 0.5 is finalized, writes that some replicas lack may be \
-                             missing from the result";
 
 /// The wait of a feed that is [catching up](Changes::catch_up).
 #[derive(Default)]
@@ -35,21 +32,12 @@ impl CatchUp {
     ///
     /// # Errors
     /// If it has waited for some nodes for [`MAX_OUTAGE`] without any progress.
-    pub(super) async fn is_done(&mut self, client: &Client, page: &ChangePage) -> Result<bool, CliError> {
+    pub(super) fn is_done(&mut self, page: &ChangePage) -> Result<bool, CliError> {
         if page.is_proven {
             return Ok(true);
         }
-        let mut nodes = sorted_list(page.waiting_for.clone());
-        if page.is_caught_up {
-            // Without a proof, at least one of the replicas that have acknowledged a write must have reported it.
-            if page.unresponsive == 0 || usize::from(page.unresponsive) <= client.replication_factor().await? / 2 {
-                print_stderr(UNPROVEN_NOTE);
-                return Ok(true);
-            }
-            nodes = down_nodes(client).await.unwrap_or_else(|| format!("{} unresponsive nodes", page.unresponsive));
-        }
-        if !nodes.is_empty() {
-            self.wait_for(&nodes, page.progress, Instant::now())?;
+        if !page.waiting_for.is_empty() {
+            self.wait_for(&sorted_list(page.waiting_for.clone()), page.progress, Instant::now())?;
         }
         Ok(false)
     }
@@ -80,19 +68,15 @@ impl CatchUp {
 }
 
 /// Waits until reads reflect every earlier write to the keys with this prefix. Returns the quorum that they need for
-/// that, or `None` if the cluster is too old to tell.
-pub(super) async fn pass_barrier(client: &Client, prefix: &[u8]) -> Result<Option<u8>, CliError> {
+/// that.
+pub(super) async fn pass_barrier(client: &Client, prefix: &[u8]) -> Result<u8, CliError> {
     let mut feed = client.changes(prefix.to_vec()).after(ListChanges::BARRIER);
     feed.catch_up();
     let mut catch_up = CatchUp::default();
     loop {
         match Box::pin(next_page(client, &mut feed, false)).await {
-            Ok(page) if catch_up.is_done(client, &page).await? => return Ok(Some(page.quorum)),
+            Ok(page) if catch_up.is_done(&page)? => return Ok(page.quorum),
             Ok(_) => {}
-            Err(Error::Server(ServerError::NotFinalized { .. } | ServerError::InvalidCursor { .. })) => {
-                print_stderr(UNPROVEN_NOTE);
-                return Ok(None);
-            }
             Err(error) => return Err(name_down_nodes(client, error.into()).await),
         }
     }

@@ -109,7 +109,7 @@ impl Changes {
                 out.line(&dump_format::cursor(&cursor))?;
             }
             out.flush()?;
-            let is_caught_up = if self.follow { page.is_caught_up } else { catch_up.is_done(&client, &page).await? };
+            let is_caught_up = if self.follow { page.is_caught_up } else { catch_up.is_done(&page)? };
             if is_caught_up {
                 if !has_caught_up
                     && lists_keys

@@ -47,8 +47,8 @@ impl ReadOptions {
             print_stderr(&format!("sloop: note: with {option}, acknowledged writes may be missing from the result"));
             return Ok(self);
         }
-        let barrier_quorum = pass_barrier(client, prefix).await.map_err(|error| error.with_hint(RESCUE_HINT))?;
-        Ok(ReadOptions { barrier_quorum, ..self })
+        let quorum = pass_barrier(client, prefix).await.map_err(|error| error.with_hint(RESCUE_HINT))?;
+        Ok(ReadOptions { barrier_quorum: Some(quorum), ..self })
     }
 
     fn may_skip(self, error: &Error, retries: &Retries) -> bool {

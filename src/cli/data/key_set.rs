@@ -36,7 +36,7 @@ pub(super) struct FullListing(Listing);
 
 impl FullListing {
     pub(super) async fn start(client: &Client, prefix: &[u8]) -> Result<FullListing, CliError> {
-        let proven = pass_barrier(client, prefix).await?.unwrap_or_default();
+        let proven = pass_barrier(client, prefix).await?;
         let quorum = with_retries(|| client.cluster_wide_quorum()).await?.max(proven);
         Ok(FullListing(client.list(prefix.to_vec()).strict().quorum(quorum)))
     }

@@ -30,9 +30,6 @@ pub(super) struct Manifest {
     /// Only the header of `sloop changes` has a route, so that dumps of equal data are equal on every cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) route: Option<Route>,
-    /// Whether the cluster was too old to prove that no write is missing. It is not saved: 0.4 rejects unknown fields.
-    #[serde(skip)]
-    pub(super) is_unproven: bool,
 }
 
 /// Where changes come from, and which copy they continue.

@@ -22,7 +22,7 @@ const SLOW_NODE_WAIT: Duration = Duration::from_secs(10);
 pub(super) async fn current_cursor(client: &Client, prefix: &[u8]) -> Option<String> {
     match Box::pin(cursor_of_all_nodes(client, prefix)).await {
         Ok(cursor) => Some(cursor),
-        Err(Error::Server(ServerError::ChangesDisabled { .. } | ServerError::NotFinalized { .. })) => None,
+        Err(Error::Server(ServerError::ChangesDisabled { .. })) => None,
         Err(error) => {
             print_stderr(&format!("sloop: note: no incremental backup can follow this one: {error}"));
             None
@@ -55,8 +55,6 @@ pub(super) struct ChangedKeyReader {
     pub(super) cursor: String,
     /// The R for reading the keys.
     pub(super) quorum: u8,
-    /// Whether the cluster has proven that no key is missing.
-    pub(super) is_proven: bool,
     is_caught_up: bool,
 }
 
@@ -71,7 +69,6 @@ impl ChangedKeyReader {
             catch_up,
             cursor,
             quorum: 0,
-            is_proven: false,
             is_caught_up: false,
         }
     }
@@ -88,7 +85,7 @@ impl ChangedKeyReader {
                 Ok(page) => page,
                 Err(error) => return Err(name_down_nodes(&self.client, explain(error)).await),
             };
-            let is_done = self.catch_up.is_done(&self.client, &page).await;
+            let is_done = self.catch_up.is_done(&page);
             self.is_caught_up = is_done.map_err(|error| error.with_hint(chain::FULL_BACKUP_HINT))?;
             for key in page.keys {
                 let size = size_of::<Key>() + key.as_bytes().len();
@@ -98,7 +95,6 @@ impl ChangedKeyReader {
             }
             self.cursor = page.cursor;
             self.quorum = page.quorum;
-            self.is_proven = page.is_proven;
         }
         // In the order of their names, a batch that has grown on small values could meet only large ones.
         let mut keys = Vec::from_iter(keys);

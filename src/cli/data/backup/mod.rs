@@ -213,7 +213,6 @@ impl Create {
     ) -> Result<u64, CliError> {
         let options = ReadOptions { quorum: self.quorum, skip_unreadable: self.skip_unreadable, barrier_quorum: None };
         let options = options.pass_barrier(client, &manifest.prefix).await?;
-        manifest.is_unproven = self.is_strict() && options.barrier_quorum.is_none();
         // The cursor comes before the listing, so that the next backup has every write that this one misses.
         if self.is_strict()
             && let Some(cursor) = Box::pin(changed_keys::current_cursor(client, &manifest.prefix)).await
@@ -250,7 +249,6 @@ impl Create {
                 highest = highest.max(part.highest_revision);
             }
         }
-        manifest.is_unproven = !changed.is_proven;
         manifest.link = Some(Link { cursor: changed.cursor, ..link });
         Ok(highest)
     }
@@ -303,9 +301,7 @@ fn summary(path: &Path, Contents { keys, manifest }: &Contents) -> String {
         [] => String::new(),
         prefix => format!(" that begin with \"{}\"", escape(prefix)),
     };
-    let unproven = "that is unproven, because the upgrade to 0.5 is not finalized";
-    let caveat = manifest.quorum_note().or_else(|| manifest.is_unproven.then(|| unproven.to_owned()));
-    let caveat = caveat.map(|note| format!("; {note}")).unwrap_or_default();
+    let caveat = manifest.quorum_note().map(|note| format!("; {note}")).unwrap_or_default();
     let since = manifest.parent().map(|parent| format!(" changed since {}", escape(parent.name.as_bytes())));
     format!("{name} is {state}: {keys} keys{scope}{}{caveat}", since.unwrap_or_default())
 }

@@ -100,10 +100,8 @@ impl Create {
         let base = since.map(|old| Base::open(old, prefix, Some(&self.path))).transpose()?;
         let mut chain = base.as_ref().map(|base| base.chain.clone()).unwrap_or_default();
         let mut new = NewFile::create(path)?;
-        let written = Box::pin(self.write(client, prefix.to_vec(), base, &new.file)).await?;
-        let mut contents = new.verify()?;
-        contents.manifest.is_unproven = written.manifest.is_unproven;
-        chain.push((path.to_owned(), contents));
+        Box::pin(self.write(client, prefix.to_vec(), base, &new.file)).await?;
+        chain.push((path.to_owned(), new.verify()?));
         Ok((new, chain))
     }
 }

@@ -22,7 +22,7 @@ pub(super) fn catch_up(cluster: &TestCluster, via: usize) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
     eventually("all nodes report their changes", || {
         let finished = changes(cluster, via);
-        let is_complete = finished.stderr.lines().all(|line| line.contains("until the upgrade to 0.5 is finalized"));
+        let is_complete = finished.stderr.is_empty();
         for line in finished.ok().lines().map(|line| serde_json::from_str::<Value>(line).unwrap()) {
             keys.extend(line["key"].as_str().map(str::to_owned));
             if let Some(cursor) = line["cursor"].as_str() {

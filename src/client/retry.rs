@@ -99,10 +99,7 @@ impl Attempts {
 
     /// Returns whether the search has led to a node that cannot write, which must not fail the request.
     fn is_unfit_for_search(&self, error: &Error) -> bool {
-        let is_unfit = matches!(
-            error,
-            Error::Server(ServerError::DiskFull | ServerError::WalFailed { .. })
-        );
+        let is_unfit = matches!(error, Error::Server(ServerError::DiskFull | ServerError::WalFailed { .. }));
         is_unfit && self.is_searching() && self.last_resort.is_some()
     }
 
@@ -371,10 +368,7 @@ impl Client {
         let is_strict = request.requests().first().is_some_and(|first| attempts.write.seeks_majority(first))
             && is_idempotent(request)
             && table.may_seek_majority(request);
-        let describe = |handle: &ConnectionHandle| LastAttempt {
-            node: handle.remote.node,
-            seeks_majority: is_strict,
-        };
+        let describe = |handle: &ConnectionHandle| LastAttempt { node: handle.remote.node, seeks_majority: is_strict };
         let prepare = |write: WriteAttempts, max_delay: Option<Duration>, remaining| {
             let mut node_timeout = remaining;
             if is_strict && !write.is_search_over() {

@@ -103,14 +103,8 @@ const NAMES: u8 = 128;
 
 /// The valid flags of a patch, in numerical order: whether it is a restore, and what it does to the TTL. Each may be
 /// combined with [`LOOKUP`], [`SEEKS_MAJORITY`] and [`COPY`].
-const PATCH_FLAGS: [(bool, PatchTtl); 6] = [
-    (false, PatchTtl::Key),
-    (true, PatchTtl::Key),
-    (false, PatchTtl::Clear),
-    (true, PatchTtl::Clear),
-    (false, PatchTtl::PerField),
-    (true, PatchTtl::PerField),
-];
+const PATCH_FLAGS: [(bool, PatchTtl); 4] =
+    [(false, PatchTtl::Key), (true, PatchTtl::Key), (false, PatchTtl::Clear), (true, PatchTtl::Clear)];
 const LOOKUP: u8 = 8;
 /// The clients of sloop 0.5 set this flag, which has no effect.
 const SEEKS_MAJORITY: u8 = 16;
@@ -283,8 +277,8 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             put_key(out, &patch.key);
             put_write_options(out, patch.options);
             put_variant(out, &PATCH_FLAGS, (patch.is_restore, patch.ttl));
-            *out.last_mut().expect("the flags were just written") |= flag(patch.is_lookup, LOOKUP)
-                | flag(patch.copy.is_some(), COPY);
+            *out.last_mut().expect("the flags were just written") |=
+                flag(patch.is_lookup, LOOKUP) | flag(patch.copy.is_some(), COPY);
             put_operation(out, patch.operation.as_ref());
             put_list(out, patch.changes.iter(), |out, (name, change)| {
                 put_bytes16(out, name.as_bytes());
@@ -561,7 +555,6 @@ fn put_write_mode(out: &mut BytesMut, mode: &WriteMode) {
         WriteMode::Absent => 4,
         WriteMode::Revision(_) => 5,
         WriteMode::WaitUntilAbsent => 6,
-        WriteMode::RestoredSibling => 7,
         WriteMode::Present => 8,
     });
     if let Some(context) = mode.context() {
@@ -581,7 +574,6 @@ fn get_write_mode(from: &mut Reader) -> Result<WriteMode> {
         4 => Ok(WriteMode::Absent),
         5 => Ok(WriteMode::Revision(from.u64("revision")?)),
         6 => Ok(WriteMode::WaitUntilAbsent),
-        7 => Ok(WriteMode::RestoredSibling),
         8 => Ok(WriteMode::Present),
         tag => Err(unknown_tag("write mode", tag)),
     }
@@ -598,10 +590,6 @@ fn put_field_change(out: &mut BytesMut, change: &FieldChange) {
             out.put_u8(2);
             out.put_i64_le(*amount);
         }
-        FieldChange::SetCount(count) => {
-            out.put_u8(3);
-            out.put_i64_le(*count);
-        }
     }
 }
 
@@ -610,7 +598,6 @@ fn get_field_change(from: &mut Reader) -> Result<FieldChange> {
         0 => FieldChange::Set(from.value()?),
         1 => FieldChange::Remove,
         2 => FieldChange::Add(from.u64("amount")?.cast_signed()),
-        3 => FieldChange::SetCount(from.u64("count")?.cast_signed()),
         tag => return Err(unknown_tag("field change", tag)),
     })
 }

@@ -43,7 +43,7 @@ fn sync(a: &mut Replica, b: &mut Replica) {
     b.versions = a.versions.clone();
 }
 
-/// Parses words such as `name=value`, `name+5`, `name#5` (sets the count), `-name`, `until:30` and `forever`.
+/// Parses words such as `name=value`, `name+5`, `-name`, `until:30` and `forever`.
 fn parse(text: &str) -> Patch {
     let mut patch = Patch::new(Key::new("k").unwrap(), Vec::new());
     for word in text.split(' ') {
@@ -51,14 +51,10 @@ fn parse(text: &str) -> Patch {
             patch.changes.push((name.into(), FieldChange::Set(Value::new(value.to_owned()).unwrap())));
         } else if let Some((name, amount)) = word.split_once('+') {
             patch.changes.push((name.into(), FieldChange::Add(amount.parse().unwrap())));
-        } else if let Some((name, count)) = word.split_once('#') {
-            patch.changes.push((name.into(), FieldChange::SetCount(count.parse().unwrap())));
         } else if let Some(name) = word.strip_prefix('-') {
             patch.changes.push((name.into(), FieldChange::Remove));
         } else if let Some(time) = word.strip_prefix("until:") {
             patch.options.expiry = Some(Expiry::At(WallTime(time.parse().unwrap())));
-        } else if word == "per-field" {
-            patch.ttl = PatchTtl::PerField;
         } else {
             assert_eq!(word, "forever");
             patch.ttl = PatchTtl::Clear;
@@ -348,7 +344,8 @@ fn value_of_a_put_keeps_its_own_ttl_and_goes_once_it_has_expired() {
 #[test]
 fn restored_ttl_applies_per_field() {
     let [mut a] = replicas();
-    a.patch(10, "a=1 n+1 until:50 per-field");
+    a.restore(10, "a=1@50", a.context()).unwrap();
+    a.patch(10, "n+1");
     assert!(a.versions.as_slice().iter().all(|version| version.key_ttl().is_none()));
     a.patch(20, "b=1 n+1 until:100");
     assert_eq!([a.get(49), a.get(50), a.get(100)], ["a=1 b=1 n=2", "b=1 n=2", ""]);
@@ -480,7 +477,7 @@ fn write_that_finds_a_counter_removed_does_not_override_a_concurrent_remove() {
 #[test]
 fn longer_ttl_of_a_field_does_not_delay_the_collection_of_its_key() {
     let [mut a] = replicas();
-    a.patch(10, "apples=2 until:900 per-field");
+    a.restore(10, "apples=2@900", a.context()).unwrap();
     a.patch(20, "until:50");
     assert_eq!(a.deletion(), Some((GcQueue::ExpiringFields, 50)));
 }
@@ -543,8 +540,8 @@ fn count_that_is_set_through_several_coordinators_counts_once() {
     c.patch(10, "n+1000");
     sync(&mut c, &mut a);
     sync(&mut c, &mut b);
-    a.patch(20, "n#7");
-    b.patch(21, "n#7");
+    a.restore(20, "n#7", a.context()).unwrap();
+    b.restore(21, "n#7", b.context()).unwrap();
     c.patch(22, "n+1");
     sync(&mut a, &mut b);
     sync(&mut a, &mut c);

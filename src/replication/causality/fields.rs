@@ -83,7 +83,6 @@ impl<'a> PatchWrite<'a> {
     fn ttl_end(&self) -> Option<WallTime> {
         match self.patch.ttl {
             PatchTtl::Key => self.write.expires_at,
-            PatchTtl::PerField => None,
             PatchTtl::Clear => Some(KeyTtl::NEVER),
         }
     }
@@ -106,7 +105,6 @@ impl VersionSet {
         let PatchWrite { patch, mut write, later, environment } = patch;
         let WriteEnvironment { expired_by, gc_before, .. } = environment;
         let written_at = write.written_at;
-        let field_expiry = if ttl_end.is_none() { write.expires_at } else { None };
         write.expires_at = None;
         let target = |change| Target::new(change, written_at);
         let mut targets = BTreeMap::from_iter(patch.changes.iter().map(|(name, change)| (name, target(change))));
@@ -176,11 +174,8 @@ impl VersionSet {
             may_grow |= target.own_sum.is_none();
             has_new_counter |= is_counter && target.count.is_empty() && target.counter.is_empty();
             let (value, sum) = target.new_value(dot)?;
-            // An add never has a TTL of its own.
-            let has_own_ttl = !is_counter || sum.is_some_and(|sum| sum.start == Sum::BASE);
             let extras = VersionExtras {
                 field: Some(Field { name: name.clone(), is_counter }),
-                expires_at: if has_own_ttl { field_expiry } else { None },
                 marker: sum.map(|sum| Box::new(Marker::Sum(sum))),
                 ..VersionExtras::default()
             };
@@ -320,9 +315,9 @@ impl<'a> Target<'a> {
                 false
             }
             (FieldChange::Set(_), is_counter) => !is_counter,
-            (FieldChange::Add(_) | FieldChange::SetCount(_), false) => false,
+            (FieldChange::Add(_), false) => false,
             (FieldChange::Add(_), true) => self.extends(version, scan),
-            (FieldChange::Remove | FieldChange::SetCount(_), _) => {
+            (FieldChange::Remove, _) => {
                 scan.removed.push(version);
                 true
             }
@@ -373,7 +368,6 @@ impl<'a> Target<'a> {
                 let sum = self.own_sum.unwrap_or(new_sum(dot.counter, 0));
                 Ok((Value::default(), Some(Sum { total: sum.total.wrapping_add(amount.into()), ..sum })))
             }
-            FieldChange::SetCount(count) => Ok((Value::default(), Some(new_sum(Sum::BASE, count.into())))),
             FieldChange::Remove => unreachable!("a remove creates no value"),
         }
     }

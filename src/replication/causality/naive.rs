@@ -209,7 +209,7 @@ impl World {
         let mut past: Seen = match &supersedes {
             Supersedes::Seen(_) => client.seen.clone(),
             Supersedes::All => target.history.seen(),
-            Supersedes::Nothing | Supersedes::NothingInRestore => Seen::new(),
+            Supersedes::Nothing => Seen::new(),
         };
         past.extend(target.history.duplicates_of(&past));
         let before = target.history.versions();

@@ -237,7 +237,7 @@ impl VersionSet {
         let mut known_ttls = None;
         let removals = match &write.supersedes {
             Supersedes::All => Removals::replacing(self),
-            Supersedes::Nothing | Supersedes::NothingInRestore => Removals::default(),
+            Supersedes::Nothing => Removals::default(),
             Supersedes::Seen(context) => {
                 (seen.last_write, seen.awaited) = (context.last_write, context.awaited.clone());
                 // The writer's TTL may have been replaced since, which a coordinator knows if it has seen as much.

@@ -30,7 +30,7 @@ impl VersionSet {
         }
         let is_replaced = |version: &&Version| match &write.supersedes {
             Supersedes::All => true,
-            Supersedes::Nothing | Supersedes::NothingInRestore => false,
+            Supersedes::Nothing => false,
             Supersedes::Seen(context) => context.history().covers(version.dot),
         };
         let mut markers = reset_all(self.versions.iter().filter(is_replaced), write.written_at, write.written_at)?;

@@ -1,8 +1,6 @@
 //! Creates the version of a write. The coordinator builds it on its local versions, and the other replicas merge it.
 
-use sloop_wire::limits::{
-    MAX_CLOCK_ENTRIES, MAX_RESTORED_BYTES, MAX_RESTORED_SIBLINGS, MAX_SIBLINGS, MAX_VERSION_SET_BYTES,
-};
+use sloop_wire::limits::{MAX_CLOCK_ENTRIES, MAX_SIBLINGS, MAX_VERSION_SET_BYTES};
 use sloop_wire::message::VersionLimit;
 use sloop_wire::types::{Dot, DotList, Value, WallTime};
 use smallvec::SmallVec;
@@ -17,8 +15,6 @@ pub enum Supersedes {
     All,
     /// No version: the write adds a sibling.
     Nothing,
-    /// No version, and the higher limits of a restore apply.
-    NothingInRestore,
     /// Exactly the versions that the writer has read.
     Seen(Context),
 }
@@ -83,13 +79,9 @@ impl VersionSet {
         let step = if write.supersedes == Supersedes::All && write.operation.is_some() { 1 } else { 2 };
         assert!(!self.history.covers(dot), "dot {dot} is used a second time");
         let Write { value, supersedes, operation, is_retry, replicas_read, written_at, expires_at } = write;
-        let limits = match supersedes {
-            Supersedes::NothingInRestore => (MAX_RESTORED_SIBLINGS, MAX_RESTORED_BYTES),
-            _ => (MAX_SIBLINGS, MAX_VERSION_SET_BYTES),
-        };
         let seen = match supersedes {
             Supersedes::All => self.context_without_removals(),
-            Supersedes::Nothing | Supersedes::NothingInRestore => Context::default(),
+            Supersedes::Nothing => Context::default(),
             Supersedes::Seen(context) => context,
         };
         let logical_time = seen.logical_time.saturating_add(step);
@@ -114,14 +106,14 @@ impl VersionSet {
             delta.supersedes(self) && !delta.versions.iter().any(|version| is_replaced(&delta.history, version));
         if replaces_all {
             if is_put {
-                self.check_limits(&delta, dot, limits)?;
+                self.check_limits(&delta, dot)?;
             }
             let superseded = self.unnamed_versions().map(|old| old.dot).collect();
             return Ok(CreatedVersion { versions: delta, delta: None, superseded });
         }
         let mut merged = self.join(&delta);
         if is_put {
-            self.check_limits(&merged, dot, limits)?;
+            self.check_limits(&merged, dot)?;
         } else if merged.unnamed_versions().count() > MAX_SIBLINGS {
             // Deletes with a stale context would accumulate tombstones, so this delete replaces all older tombstones.
             for tombstone in merged.unnamed_versions().filter(|stored| stored.is_tombstone() && stored.dot != dot) {
@@ -165,19 +157,14 @@ impl VersionSet {
     /// it. Accepting any put that merely shrinks the key would let concurrent puts on several replicas grow it without
     /// bound.
     #[inline(always)]
-    fn check_limits(
-        &self,
-        after: &VersionSet,
-        dot: Dot,
-        (max_siblings, max_bytes): (usize, usize),
-    ) -> Result<(), VersionLimit> {
+    fn check_limits(&self, after: &VersionSet, dot: Dot) -> Result<(), VersionLimit> {
         let siblings = after.unnamed_versions().count();
-        if siblings > max_siblings {
-            return Err(VersionLimit::Siblings { siblings, max: max_siblings });
+        if siblings > MAX_SIBLINGS {
+            return Err(VersionLimit::Siblings { siblings, max: MAX_SIBLINGS });
         }
         let bytes = after.bytes();
-        if bytes > max_bytes {
-            return Err(VersionLimit::Bytes { bytes, max: max_bytes });
+        if bytes > MAX_VERSION_SET_BYTES {
+            return Err(VersionLimit::Bytes { bytes, max: MAX_VERSION_SET_BYTES });
         }
         // Writes never shorten the history, so a put may always add its own dot. The limit only applies to entries from
         // its context.

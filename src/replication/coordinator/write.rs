@@ -76,7 +76,6 @@ impl PendingWrite {
         let supersedes = match mode {
             WriteMode::Blind => Supersedes::All,
             WriteMode::Sibling => Supersedes::Nothing,
-            WriteMode::RestoredSibling => Supersedes::NothingInRestore,
             WriteMode::Context(token) => Supersedes::Seen(decode_context(state, &token, &key, operation.as_ref())?),
             WriteMode::Unchanged(_)
             | WriteMode::Absent
@@ -180,7 +179,7 @@ impl PendingWrite {
         let replaces_values = match &self.supersedes {
             _ if self.is_patch() => false,
             Supersedes::All => self.context_without_later(state, head).is_none(),
-            Supersedes::Nothing | Supersedes::NothingInRestore => false,
+            Supersedes::Nothing => false,
             Supersedes::Seen(context) => head.with_values().all(|(version, _)| context.history().covers(version.dot)),
         };
         // A deduplicated retry replicates the stored versions.
@@ -291,7 +290,7 @@ impl PendingWrite {
             return Ok(None);
         }
         let context = match &self.supersedes {
-            Supersedes::All | Supersedes::Nothing | Supersedes::NothingInRestore => Context::default(),
+            Supersedes::All | Supersedes::Nothing => Context::default(),
             Supersedes::Seen(context) => context.clone(),
         };
         let replicas_read = self.is_blind().then(|| duplicates.clone().map(Version::replicas_read).fold(0, u8::max));
@@ -342,7 +341,6 @@ impl PendingWrite {
         let mode = match self.supersedes {
             Supersedes::All => WriteMode::Blind,
             Supersedes::Nothing => WriteMode::Sibling,
-            Supersedes::NothingInRestore => WriteMode::RestoredSibling,
             Supersedes::Seen(context) => WriteMode::Context(context.encode(context_key, &key)),
         };
         let operation = self.operation.map(|operation| operation.id);
@@ -362,7 +360,7 @@ impl PendingWrite {
     /// Returns the size of the key, value and context in bytes.
     pub(super) fn bytes(&self) -> usize {
         let context = match &self.supersedes {
-            Supersedes::All | Supersedes::Nothing | Supersedes::NothingInRestore => 0,
+            Supersedes::All | Supersedes::Nothing => 0,
             Supersedes::Seen(context) => context.bytes(),
         };
         let payload = match &self.payload {

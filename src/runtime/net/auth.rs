@@ -13,7 +13,7 @@ use std::sync::Arc;
 use metrics::Counter;
 use sloop_replication::codec::auth::{Secret, SecretId, sha256};
 use sloop_replication::io::tenant::Tenant;
-use sloop_wire::message::{Change, Patch, ProgramEffect, Put, Request, ServerError, Watch, WriteMode};
+use sloop_wire::message::{Change, Patch, ProgramEffect, Request, ServerError, Watch};
 use sloop_wire::types::Key;
 
 /// The name under which requests without a valid access token appear in metrics and logs.
@@ -175,10 +175,7 @@ impl Access {
     /// Checks that the token allows a client request.
     #[inline]
     pub fn check(&self, request: &Request) -> Result<(), ServerError> {
-        if matches!(
-            request,
-            Request::Put(Put { mode: WriteMode::RestoredSibling, .. }) | Request::Patch(Patch { is_restore: true, .. })
-        ) {
+        if matches!(request, Request::Patch(Patch { is_restore: true, .. })) {
             self.require(Permission::Admin)?;
         }
         if self.is_unrestricted { Ok(()) } else { self.check_restricted(request) }
@@ -375,9 +372,8 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use bytes::Bytes;
-    use sloop_wire::message::{Delete, Edit, Get, ListKeys, RequestOptions};
+    use sloop_wire::message::{Delete, Edit, Get, ListKeys, RequestOptions, WriteMode};
     use sloop_wire::ring::Partition;
-    use sloop_wire::types::Value;
 
     use super::*;
     use crate::fixtures::grant;
@@ -421,15 +417,9 @@ mod tests {
 
     #[test]
     fn exceeding_the_sibling_limits_needs_admin() {
-        let (key, mode) = (Key::new("k").unwrap(), WriteMode::RestoredSibling);
-        let put = Request::Put(Put {
-            key,
-            value: Value::default(),
-            mode,
-            operation: None,
-            options: RequestOptions::default(),
-        });
-        let check = |permissions| Access::new(grant("a", permissions, &[]), Tenant::SOLE, Counter::noop()).check(&put);
+        let restore = Request::Patch(Patch { is_restore: true, ..Patch::new(Key::new("k").unwrap(), vec![]) });
+        let check =
+            |permissions| Access::new(grant("a", permissions, &[]), Tenant::SOLE, Counter::noop()).check(&restore);
         assert_eq!(check("write,admin"), Ok(()));
         assert!(reason(check("read,write")).contains("\"admin\""));
     }

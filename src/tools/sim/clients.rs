@@ -467,12 +467,9 @@ impl Clients {
             }
         }
         if changes_ttl {
-            patch.ttl = match (env.rng.below(10), patch.changes.first()) {
-                (0, _) => PatchTtl::Clear,
-                (1, Some((_, FieldChange::Set(_)))) => PatchTtl::PerField,
-                _ => PatchTtl::Key,
-            };
-            if patch.ttl != PatchTtl::Clear {
+            if env.rng.below(10) == 0 {
+                patch.ttl = PatchTtl::Clear;
+            } else {
                 patch.options.expiry = Some(Expiry::After(env.rng.pick(&env.config.ttls_ms)));
             }
         }

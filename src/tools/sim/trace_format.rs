@@ -313,7 +313,7 @@ pub(super) fn value(value: Option<&Value>) -> String {
 fn mode(mode: &WriteMode) -> &'static str {
     match mode {
         WriteMode::Blind => "",
-        WriteMode::Sibling | WriteMode::RestoredSibling => " as-sibling",
+        WriteMode::Sibling => " as-sibling",
         WriteMode::Context(_) => " in context",
         WriteMode::Unchanged(_) => " if unchanged",
         WriteMode::Absent => " if absent",

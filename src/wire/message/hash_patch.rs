@@ -13,7 +13,7 @@ use crate::limits::{MAX_HASH_FIELDS, MAX_VALUE_BYTES};
 use crate::types::{Value, WallTime};
 
 /// Changes some fields of a linearizable key atomically, by the rules of Redis. The reply is that of a put, or that of
-/// a delete if no field is left. It needs cluster version 5.
+/// a delete if no field is left.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HashPatch {
     /// Up to [`MAX_HASH_FIELDS`] changes, each with a different name. New fields are appended in this order.
@@ -44,7 +44,6 @@ impl HashPatch {
             match change {
                 FieldChange::Set(value) => values.push((name, value.bytes().clone())),
                 FieldChange::Add(amount) => values.push((name, hash::add(numbers[name], *amount)?.to_string().into())),
-                FieldChange::SetCount(count) => values.push((name, count.to_string().into())),
                 FieldChange::Remove => removed.push(name),
             }
         }

@@ -72,7 +72,7 @@ impl WriteMode {
     /// [`ContextError`] if the mode has a context that is not one of `key`.
     pub fn expected_revision(&self, key: &Key) -> Result<Option<u64>, ContextError> {
         match self {
-            WriteMode::Blind | WriteMode::Sibling | WriteMode::RestoredSibling | WriteMode::Present => Ok(None),
+            WriteMode::Blind | WriteMode::Sibling | WriteMode::Present => Ok(None),
             WriteMode::Absent | WriteMode::WaitUntilAbsent => Ok(Some(0)),
             WriteMode::Revision(revision) => Ok(Some(*revision)),
             WriteMode::Context(context) | WriteMode::Unchanged(context) => match context_revision(context) {
@@ -187,7 +187,7 @@ pub(super) fn validate(request: &Request, key: &Key) -> Result<(), ServerError> 
         patch.validate(options.expiry)?;
     }
     if let Some(mode) = request.mode() {
-        if matches!(mode, WriteMode::Sibling | WriteMode::RestoredSibling) {
+        if *mode == WriteMode::Sibling {
             return Err(wrong_key_kind("a linearizable key has no siblings: replace its value instead"));
         }
         mode.expected_revision(key)?;
@@ -269,7 +269,6 @@ mod tests {
     fn options_must_suit_the_kind_of_key() {
         assert!(validate_batch(&[Request::Put(put("=a", WriteMode::WaitUntilAbsent))], WallTime(0)).is_err());
         assert_eq!(code(put("=a", WriteMode::Sibling)), Some(34));
-        assert_eq!(code(put("=a", WriteMode::RestoredSibling)), Some(34));
         let (blind, none) = (put("=a", WriteMode::Blind), RequestOptions::default());
         assert_eq!(code(Put { options: RequestOptions { quorum: 1, ..none }, ..blind.clone() }), Some(34));
         assert_eq!(code(Put { operation: OperationId::new("short").ok(), ..blind }), None);

@@ -26,8 +26,6 @@ pub enum FieldChange {
     Remove,
     /// Adds to the counter, which starts at 0. The count must stay within the range of an `i64`.
     Add(i64),
-    /// Sets the counter, apart from concurrent adds. Unlike an add, this is idempotent, which keeps a restore exact.
-    SetCount(i64),
 }
 
 /// What a patch does to the time to live of its key.
@@ -39,8 +37,6 @@ pub enum PatchTtl {
     Key,
     /// The key no longer expires. The patch must not have an expiry.
     Clear,
-    /// The patch's expiry applies to each field that it sets, as in sloop 0.3. This is for restoring such fields.
-    PerField,
 }
 
 /// Change some fields of a key atomically.
@@ -55,14 +51,14 @@ pub struct Patch {
     pub copy: Option<Box<KeyCopy>>,
     /// What the patch does to the key's time to live.
     pub ttl: PatchTtl,
-    /// Lifts the key's limits, as [`WriteMode::RestoredSibling`] does. It needs the `admin` permission.
+    /// Lifts the limits for a key that concurrent writes had pushed over them. It needs the `admin` permission.
     pub is_restore: bool,
     /// Only looks for an earlier attempt, and never applies the patch. It succeeds once W nodes have that attempt, and
     /// fails with [`ServerError::QuorumNotMet`] if it finds none. It needs an operation id.
     pub is_lookup: bool,
     /// The client's id for this patch, by which a retry is recognized.
     pub operation: Option<OperationId>,
-    /// [`Patch::ttl`] says what the expiry applies to.
+    /// The expiry becomes the key's.
     pub options: RequestOptions,
 }
 
@@ -72,7 +68,7 @@ impl FieldChange {
         match self {
             FieldChange::Set(value) => value.len(),
             FieldChange::Remove => 0,
-            FieldChange::Add(_) | FieldChange::SetCount(_) => size_of::<i64>(),
+            FieldChange::Add(_) => size_of::<i64>(),
         }
     }
 }
@@ -148,13 +144,7 @@ impl Patch {
         if self.bytes() > MAX_FIELDS_BYTES {
             return Err(VersionLimit::FieldBytes { bytes: self.bytes(), max: MAX_FIELDS_BYTES }.into());
         }
-        let sets_count = |(_, change): &(_, FieldChange)| matches!(change, FieldChange::SetCount(_));
-        match self.ttl {
-            PatchTtl::PerField if self.needs_key_ttl() && !self.changes.iter().any(sets_count) => {
-                Err(malformed("the patch has an expiry for the fields that it sets, but sets none: omit the expiry"))
-            }
-            _ => Ok(()),
-        }
+        Ok(())
     }
 }
 
@@ -168,7 +158,6 @@ pub(super) fn digest_changes<'a>(
             FieldChange::Set(value) => (0, write_digest(Some(value), &WriteMode::Blind, expiry)),
             FieldChange::Remove => (1, 0),
             FieldChange::Add(amount) => (2, amount.cast_unsigned()),
-            FieldChange::SetCount(count) => (3, count.cast_unsigned()),
         };
         seahash::hash([seahash::hash(name), tag, argument].map(u64::to_le_bytes).as_flattened())
     });

@@ -191,7 +191,7 @@ impl Request {
             (Request::Put(_) | Request::Patch(_) | Request::Edit(_), Some(Expiry::After(ms))) => check_ttl(ms),
             (Request::Put(_) | Request::Patch(_) | Request::Edit(_), _) => Ok(()),
             (_, Some(_)) => Err(malformed("only a put, patch or edit can have a time to live or an expiry time")),
-            (Request::Delete(Delete { mode: WriteMode::Sibling | WriteMode::RestoredSibling, .. }), _) => {
+            (Request::Delete(Delete { mode: WriteMode::Sibling, .. }), _) => {
                 Err(malformed("a delete that replaces nothing has no effect: give the context of a read, or omit it"))
             }
             (Request::Delete(Delete { mode: WriteMode::Absent | WriteMode::WaitUntilAbsent, .. }), _) => {
@@ -408,7 +408,7 @@ impl Request {
         let (Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. })) = self else {
             return matches!(self, Request::Edit(_) | Request::Group(_));
         };
-        !matches!(mode, WriteMode::Blind | WriteMode::Sibling | WriteMode::RestoredSibling | WriteMode::Context(_))
+        !matches!(mode, WriteMode::Blind | WriteMode::Sibling | WriteMode::Context(_))
     }
 
     /// Whether the request is a put that waits until its key has no value.

@@ -28,10 +28,7 @@ pub enum WriteMode {
     /// Like [`WriteMode::Absent`], but the put waits in line until the linearizable key has no value. It is rejected
     /// only when its timeout ends.
     WaitUntilAbsent,
-    /// Like [`WriteMode::Sibling`], but for restoring a key that concurrent writes had pushed over the limits on
-    /// siblings or bytes. It needs the `admin` permission.
-    RestoredSibling,
-    /// The write is rejected unless the key has a value. It needs cluster version 5.
+    /// The write is rejected unless the key has a value.
     Present,
 }
 
@@ -67,7 +64,7 @@ impl From<Bytes> for WriteMode {
 pub fn write_digest(value: Option<&Value>, mode: &WriteMode, expiry: Option<Expiry>) -> u64 {
     let (mode_tag, token): (u8, &[u8]) = match mode {
         WriteMode::Blind => (0, &[]),
-        WriteMode::Sibling | WriteMode::RestoredSibling => (1, &[]),
+        WriteMode::Sibling => (1, &[]),
         WriteMode::Context(token) => (2, token),
         WriteMode::Unchanged(token) => (3, token),
         WriteMode::Absent => (4, &[]),

@@ -63,14 +63,7 @@ impl ChangedKeyReader {
         let mut feed = client.changes(prefix.to_vec()).after(cursor.clone()).without_values();
         feed.catch_up();
         let catch_up = CatchUp::default();
-        ChangedKeyReader {
-            client: client.clone(),
-            feed,
-            catch_up,
-            cursor,
-            quorum: 0,
-            is_caught_up: false,
-        }
+        ChangedKeyReader { client: client.clone(), feed, catch_up, cursor, quorum: 0, is_caught_up: false }
     }
 
     /// Returns the distinct keys of the next round, or `None` once it has caught up.

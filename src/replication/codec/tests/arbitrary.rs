@@ -198,7 +198,6 @@ fn write_mode() -> BoxedStrategy<WriteMode> {
         Just(WriteMode::Absent),
         any::<u64>().prop_map(WriteMode::Revision),
         Just(WriteMode::WaitUntilAbsent),
-        Just(WriteMode::RestoredSibling),
         Just(WriteMode::Present),
     ]
     .boxed()
@@ -223,35 +222,21 @@ fn delete() -> BoxedStrategy<Request> {
 }
 
 fn field_change() -> BoxedStrategy<FieldChange> {
-    prop_oneof![
-        value().prop_map(FieldChange::Set),
-        Just(FieldChange::Remove),
-        any::<i64>().prop_map(FieldChange::Add),
-        any::<i64>().prop_map(FieldChange::SetCount),
-    ]
-    .boxed()
+    prop_oneof![value().prop_map(FieldChange::Set), Just(FieldChange::Remove), any::<i64>().prop_map(FieldChange::Add),]
+        .boxed()
 }
 
 fn patch() -> BoxedStrategy<Request> {
     (
         key(),
         vec(("[a-zü]{1,9}".prop_map(Arc::from), field_change()), 0..4),
-        (proptest::sample::select(&[PatchTtl::Key, PatchTtl::Clear, PatchTtl::PerField]), any::<bool>()),
+        (proptest::sample::select(&[PatchTtl::Key, PatchTtl::Clear]), any::<bool>()),
         option::of(operation_id()),
         write_options(),
         option::of(key_copy()),
     )
         .prop_map(|(key, changes, (ttl, is_restore), operation, options, copy)| {
-            Request::Patch(Patch {
-                key,
-                changes,
-                copy,
-                ttl,
-                is_restore,
-                is_lookup: options.retry,
-                operation,
-                options,
-            })
+            Request::Patch(Patch { key, changes, copy, ttl, is_restore, is_lookup: options.retry, operation, options })
         })
         .boxed()
 }

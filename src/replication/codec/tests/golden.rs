@@ -18,8 +18,8 @@ use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
 
 use super::*;
 use crate::causality::{
-    Ballot, CausalHistory, DotRange, Operation, OperationHash, OperationResult, PatchWrite, Register, ReplacedRetry,
-    Replacement, Supersedes, Verdict, Version, VersionExtras, VersionSet, Write, WriteEnvironment,
+    Ballot, CausalHistory, DotRange, Operation, OperationHash, OperationResult, Register, ReplacedRetry, Replacement,
+    Supersedes, Verdict, Version, VersionExtras, VersionSet, Write, WriteEnvironment,
 };
 use crate::changes::{LogBlock, LogPage, LogPosition, LogQuery, SegmentName};
 use crate::codec::peer::{
@@ -291,7 +291,6 @@ fn requests() -> Vec<Sample> {
         ("a".into(), FieldChange::Set(text("2"))),
         ("b".into(), FieldChange::Remove),
         ("c".into(), FieldChange::Add(-2)),
-        ("d".into(), FieldChange::SetCount(3)),
     ];
     let single = |name, request| Sample::request(name, ClientRequest::Single(request));
     vec![
@@ -756,11 +755,11 @@ fn stored() -> Vec<Sample> {
         0000000000000000050000000000000002000000000000000a000000000000000200000000000000feffffffffffffff0b0000000000\
         0000038005030400090b0000000000000004100503015bc5bff682c91777";
     let markers = decode_versions(&hex::decode(markers).unwrap()).unwrap();
-    let write =
-        Write { written_at: WallTime(5), expires_at: Some(WallTime(9)), ..Write::for_test(None, Supersedes::All) };
-    let patch =
-        &Patch::new(key("k"), vec![("m".into(), FieldChange::Add(-300)), ("n".into(), FieldChange::SetCount(1))]);
-    let sums = VersionSet::default().patch(dot(0xa, 1), PatchWrite::for_test(patch, write)).unwrap().versions;
+    // A sum of -300 in m, a restored count of 1 in n, and a TTL.
+    let sums = "\
+        09010a000000000000000004000a00000000000000018105020501006d0100d704000a00000000000000028105020501006e00000200\
+        0a0000000000000003800502070509010a00000000000000010100d7040a0000000000000004000502";
+    let sums = decode_versions(&hex::decode(sums).unwrap()).unwrap();
     let environment = WriteEnvironment::for_test(WallTime(6));
     let removals = sums.replace(dot(0xb, 1), Write::for_test(None, Supersedes::All), &environment).unwrap();
     vec![

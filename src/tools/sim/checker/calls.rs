@@ -76,7 +76,6 @@ pub(super) fn request(request: &Request) -> spec::Request {
                     }
                     Some(FieldChange::Remove) => spec::Request::Delete { condition },
                     Some(FieldChange::Add(delta)) => spec::Request::Add { delta: *delta, ttl_ms },
-                    Some(FieldChange::SetCount(_)) => unreachable!("clients restore no linearizable key"),
                 }
             }
             Change::Delete => spec::Request::Delete { condition: Condition::Exists },

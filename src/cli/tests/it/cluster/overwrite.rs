@@ -1,6 +1,8 @@
 //! A put without a context replaces every acknowledged value, whichever node coordinates it.
 
-use sloop_client::{Client, WriteMode};
+use sloop_client::Client;
+use sloop_wire::message::{KeyCopy, Patch, SavedValue};
+use sloop_wire::types::Value;
 
 use super::test_cluster::TestCluster;
 use crate::machine::runtime;
@@ -40,10 +42,13 @@ fn key_with_too_many_bytes_of_siblings_is_named_and_can_be_replaced() {
         }
         runtime().block_on(async {
             let client = Client::connect(cluster.node(up).addr.to_string()).await.unwrap();
-            for byte in 0..4 {
-                let put = client.put("big", vec![byte; 10 << 20]).context(WriteMode::RestoredSibling);
-                put.quorum(1).await.unwrap();
-            }
+            let entry = client.get("big").quorum(1).await.unwrap();
+            let saved =
+                |byte| SavedValue { field: None, value: Value::new(vec![byte; 10 << 20]).unwrap(), expires_at: None };
+            let copy = KeyCopy { context: entry.reply().context.clone(), values: (0..4).map(saved).collect() };
+            let patch =
+                Patch { copy: Some(Box::new(copy)), is_restore: true, ..Patch::new(entry.key().clone(), vec![]) };
+            client.raw_patch(patch).quorum(1).await.unwrap();
         });
     }
     cluster.start(0);

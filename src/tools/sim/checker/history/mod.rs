@@ -337,14 +337,13 @@ fn describe_patch(patch: &Patch, ttl_ms: Option<u64>) -> checker::Patch {
     match patch.ttl {
         PatchTtl::Key => described.key_ttl_ms = ttl_ms,
         PatchTtl::Clear => described.clear_ttl = true,
-        PatchTtl::PerField => described.ttl_ms = ttl_ms,
     }
     for (name, change) in &patch.changes {
         let name = name.to_string();
         match change {
             FieldChange::Set(value) => _ = described.set.insert(name, text(&fingerprint(value))),
             FieldChange::Remove => _ = described.remove.insert(name),
-            FieldChange::Add(amount) | FieldChange::SetCount(amount) => _ = described.add.insert(name, *amount),
+            FieldChange::Add(amount) => _ = described.add.insert(name, *amount),
         }
     }
     described

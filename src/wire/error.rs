@@ -17,10 +17,6 @@ use crate::types::{CoreId, LengthError, WallTime};
 /// Maximum length of an error message in bytes. Longer ones are truncated.
 const MAX_TEXT_BYTES: usize = 512;
 
-/// The message of code 101, as in the published test vectors.
-const DISK_FULL_TEXT: &str =
-    "the disk of this node is full: delete keys or free some space, and writes resume automatically";
-
 /// Maximum size of an encoded error in bytes, excluding the context of a failed precondition.
 pub(crate) const MAX_ERROR_BYTES: usize = 2 + 16 + 2 + MAX_TEXT_BYTES + 4;
 
@@ -49,7 +45,6 @@ pub fn put_error(out: &mut BytesMut, error: &ServerError) {
         | ServerError::ChangesDisabled { reason: text }
         | ServerError::Unreadable { reason: text }
         | ServerError::Other { text, .. } => put_text(out, text, MAX_TEXT_BYTES),
-        ServerError::DiskFull => put_text(out, DISK_FULL_TEXT, MAX_TEXT_BYTES),
         other => put_text(out, &other.to_string(), MAX_TEXT_BYTES),
     }
     if let ServerError::PreconditionFailed { context, .. } = error {

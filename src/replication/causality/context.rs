@@ -33,7 +33,7 @@ use crate::limits::MAX_REPLACED_OPERATIONS;
 const FORMAT: u8 = 1;
 /// The format of a token with awaited dots.
 const FORMAT_WITH_AWAITED: u8 = 2;
-/// The formats of a token with [`Removals`], and of one in which they did not fit. Both need cluster version 5.
+/// The formats of a token with [`Removals`], and of one in which they did not fit.
 const FORMAT_WITH_REMOVALS: u8 = 3;
 const FORMAT_FOR_READS: u8 = 4;
 const RANGE_BYTES: usize = 24;

@@ -9,8 +9,7 @@
 //!            state u8 (0 unknown, 1 at, 2 finished), [position]
 //! position = boot varint, segment varint, offset varint
 //! ```
-//! The partition is that of the listing, or else 0. The checksum covers it too. A barrier and the flags 2 and 4 of a
-//! member need cluster version 5.
+//! The partition is that of the listing, or else 0. The checksum covers it too.
 
 use std::collections::BTreeMap;
 

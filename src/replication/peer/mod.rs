@@ -65,13 +65,12 @@ pub enum PeerRequest {
     /// Count the backlog of hints that the shard of this partition has for `target`, in all of its partitions. Answered
     /// by [`PeerResponse::Backlog`].
     ///
-    /// If `target` is the receiver itself, asks whether it has hints for any node. Before cluster version 5, it may
-    /// deny that although it has.
+    /// If `target` is the receiver itself, asks whether it has hints for any node.
     CountHints { partition: Partition, target: NodeId },
     /// Read the node's change log, through the shard of this partition. Answered by [`PeerResponse::Changes`].
     Changes(Partition, Box<LogQuery>),
-    /// Pull the writes that other nodes hold of the shard's partitions. Answered by [`PeerResponse::Gathered`]. Needs
-    /// cluster version 5, and is the only request that a node also sends to its own cores.
+    /// Pull the writes that other nodes hold of the shard's partitions. Answered by [`PeerResponse::Gathered`]. It is
+    /// the only request that a node also sends to its own cores.
     Gather(Gather),
 }
 
@@ -288,7 +287,7 @@ pub struct Page {
     /// The last key of the page, or `None` if this is the last page.
     pub next: Option<Key>,
     /// The epoch in which the replica could vote throughout its scan, so that it would [confirm](Confirm) the registers
-    /// that it has voted for. Needs cluster version 5.
+    /// that it has voted for.
     pub voting_epoch: Option<u64>,
 }
 
@@ -342,7 +341,6 @@ pub enum GcStep {
     /// Tells the replicas to remove keys durably. The flags refer to the keys of [`GcStep::Agree`].
     Purge(Vec<bool>),
     /// Asks the replicas, after the fence, for which of these actors the key has this digest of their dots and sums.
-    /// It needs cluster version 5.
     Settle(Key, Vec<(ActorId, u64)>),
     /// Tells the replicas whose removed sums are closed. The flags refer to the actors of [`GcStep::Settle`].
     Close(Vec<bool>),

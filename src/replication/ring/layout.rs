@@ -292,7 +292,7 @@ pub enum ChangeStep {
     Read,
     /// The old and new replicas of every partition pull what they lack from all participants, and log it. Transfers are
     /// not logged, so they could otherwise make a write readable without a consumer being told. This also makes up for
-    /// the copies on a fallback that was removed or replaced. Cluster version 4 has no such step.
+    /// the copies on a fallback that was removed or replaced.
     Gather,
 }
 

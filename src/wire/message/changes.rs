@@ -62,7 +62,7 @@ pub struct ChangedKeys {
     pub unresponsive: u16,
     /// The quorum that the gets of ordinary keys need: a majority, or 0 if the cluster's default will do.
     pub quorum: u8,
-    /// The answer to [`ListChanges::catching_up`]. There is none before cluster version 5.
+    /// The answer to [`ListChanges::catching_up`].
     pub catch_up: Option<CatchUpStatus>,
 }
 

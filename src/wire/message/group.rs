@@ -44,7 +44,7 @@ impl Group {
     }
 
     /// Creates a group that is not atomic: the reply has the outcomes of one or more leading requests, and the others
-    /// have had no effect. It needs cluster version 5.
+    /// have had no effect.
     ///
     /// A pipeline starts with a write, and has up to [`MAX_BATCH_KEYS`] requests. They may also be deletes and, between
     /// nodes, atomic groups.

@@ -1,17 +1,14 @@
 //! Secrets, and the small files that contain them.
 
-use std::fmt;
 use std::path::Path;
+use std::{fmt, io};
 
 use sloop_wire::handshake::MAX_TOKEN_BYTES;
 
-use super::files::read_text;
+use super::files::{decode, read_text};
 
 /// Maximum size of a token file in bytes, with enough headroom to give a precise error for a long token.
 const MAX_TOKEN_FILE_BYTES: u64 = 4 * 1_024;
-
-/// Some Windows editors put this at the start of a text file.
-pub(super) const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Hint for an invalid secret.
 pub(super) const GENERATE_HINT: &str = "`openssl rand -hex 32` generates a suitable one";
@@ -39,10 +36,11 @@ pub(super) fn read_secret(path: &str) -> Result<Token, String> {
     parse_secret(&text).map_err(|reason| format!("{path}: {reason}"))
 }
 
-/// Validates a secret. A byte order mark and surrounding whitespace are stripped, because editors and `echo` add
-/// them. The error does not reveal the secret.
+/// Validates a secret. It may come from `$(cat FILE)`, so it is decoded like a file, and stripped of surrounding
+/// whitespace. The error does not reveal the secret.
 pub(super) fn parse_secret(text: &str) -> Result<Token, String> {
-    let text = text.trim_start_matches(BYTE_ORDER_MARK).trim_ascii();
+    let text = io::read_to_string(decode(text.as_bytes())).map_err(|error| error.to_string())?;
+    let text = text.trim_ascii();
     let Some((index, invalid)) = text.char_indices().find(|(_, c)| !c.is_ascii_graphic()) else {
         return match text.len() {
             0 => Err("the secret is empty".to_owned()),

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_cert::der::{AnyRef, Decode};
@@ -13,9 +14,6 @@ use super::error::FileError;
 
 /// Maximum size of a file in bytes. The bundle of all public CAs is about a quarter of this.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
-
-/// Some Windows editors put this at the start of a text file.
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 const ENCRYPTED: &str = "its private key is encrypted with a passphrase: decrypt it with `openssl pkey -in FILE`";
 
@@ -41,7 +39,7 @@ pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'stati
 
 /// Parses all certificates in PEM text, in order. Fails with an explanation if there is none.
 pub(super) fn parse_certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let bytes = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
+    let bytes = &decode(bytes);
     let error = match CertificateDer::pem_slice_iter(bytes).collect::<Result<Vec<_>, _>>() {
         Ok(found) if !found.is_empty() => return Ok(found),
         Ok(_) => pem::Error::NoItemsFound,
@@ -52,7 +50,7 @@ pub(super) fn parse_certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'sta
 
 /// Reads the private key from a file.
 pub(super) fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
-    let bytes = read(path)?;
+    let bytes = decode(&read(path)?);
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| FileError::new(path, explain("private key", &bytes, &error)))
 }
 
@@ -83,9 +81,6 @@ fn explain(wanted: &str, bytes: &[u8], error: &pem::Error) -> String {
 
 /// Describes the contents of a file, if its format is recognized.
 fn identify_contents(bytes: &[u8], text: &str) -> Option<&'static str> {
-    if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
-        return Some("UTF-16 text: save it as UTF-8");
-    }
     if Certificate::parse(bytes).is_some() {
         return Some("a certificate in binary DER format: convert it with `openssl x509 -inform DER -in FILE`");
     }
@@ -108,5 +103,13 @@ fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(FileError::new(path, format!("the file has more than {MAX_FILE_BYTES} bytes")));
     }
-    Ok(bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&bytes).to_vec())
+    Ok(bytes)
+}
+
+/// Returns a text as UTF-8 without a byte order mark. Input without such a mark stays as it is, even if it is binary.
+fn decode(bytes: &[u8]) -> Vec<u8> {
+    let mut text = Vec::new();
+    let mut decoder = DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(bytes);
+    decoder.read_to_end(&mut text).expect("reading from memory cannot fail");
+    text
 }

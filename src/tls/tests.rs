@@ -184,6 +184,24 @@ fn expiry_time_matches_the_certificate() {
 }
 
 #[test]
+fn files_are_read_as_editors_save_them() {
+    let encodings: [fn(String) -> Vec<u8>; 3] = [
+        String::into_bytes,
+        |text| text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        |text| text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+    ];
+    for encode in encodings {
+        let pki = TestPki::new(&["n1"], DAY);
+        for path in ["ca", "node", "key"].map(|name| pki.path(name)) {
+            let text = std::fs::read_to_string(&path).unwrap().replace('\n', "\r\n");
+            std::fs::write(path, encode(format!("\u{feff}{text}"))).unwrap();
+        }
+        let files = TlsFiles { certificate: pki.path("node"), key: pki.path("key"), ca: Some(pki.path("ca")) };
+        assert_eq!(ServerTls::load(&files).err().map(|error| error.reason), None);
+    }
+}
+
+#[test]
 fn load_errors_name_the_file_and_cause() {
     let pki = TestPki::new(&["n1"], DAY);
     let other = TestPki::new(&["n1"], DAY);

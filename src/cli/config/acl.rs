@@ -18,7 +18,6 @@ use sloop_runtime::net::auth::{ANONYMOUS, Grant, NODE, Permission, Permissions, 
 
 use super::values::name;
 use crate::files::read_text;
-use crate::secret::BYTE_ORDER_MARK;
 
 /// The name given to the access token in the `token` or `token_file` setting.
 pub(crate) const DEFAULT_TOKEN_NAME: &str = "default";
@@ -28,6 +27,8 @@ const MAX_FILE_BYTES: u64 = 4 * 1_024 * 1_024;
 
 /// Bytes that must be percent-encoded in a prefix, because they have a special meaning in this file or in a shell.
 const ESCAPED_BYTES: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'#').add(b'"').add(b'\'').add(b'\\');
+
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 const HASH_PREFIX: &str = "sha256:";
 

@@ -37,10 +37,10 @@ def test_addresses_have_a_default_port(nodes, parsed):
         ("hunter\r\nsecond\r\n", "a line break at position 7"),
         ("Bearer hunter", "a space at position 7"),
         ("hunter\0", "a control character"),
-        ("hunter\ufeff", "a byte order mark"),
+        ("hunter\ufeff", "not ASCII at position 7"),
         ("\u201chunter\u201d", "not ASCII at position 1"),
-        ("hunter".encode("utf-16"), "UTF-16"),
-        ("hunter".encode("utf-8-sig").decode("cp1252"), "byte order mark"),
+        ("hunter".encode("utf-16"), "not ASCII at position 1"),
+        ("hunter".encode("utf-8-sig").decode("cp1252"), "not ASCII at position 1"),
     ],
 )
 def test_malformed_token_is_explained(connect, token, problem):

@@ -1,10 +1,10 @@
 """The settings of a client."""
 
-import codecs
 import ipaddress
 import os
 import re
 import ssl
+import string
 import sys
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -20,13 +20,7 @@ DEFAULT_TIMEOUT = 5.0
 
 MAX_TOKEN_BYTES = 256
 
-_INVISIBLE = {
-    b"\n": "a line break",
-    b"\r": "a line break",
-    b" ": "a space",
-    b"\t": "a tab",
-    codecs.BOM_UTF8: "a byte order mark",
-}
+_INVISIBLE = {"\n": "a line break", "\r": "a line break", " ": "a space", "\t": "a tab"}
 
 
 class Address(NamedTuple):
@@ -95,19 +89,14 @@ class Config:
 
 def _parse_token(token: object) -> bytes:
     """Checks a token, and removes what editors add to its file. No error reveals the token."""
-    data = to_bytes("token", token, sys.maxsize).removeprefix(codecs.BOM_UTF8).strip()
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        raise ArgumentError("token is UTF-16 text: save its file as UTF-8")
-    # Windows reads files in a legacy encoding by default.
-    if data.startswith(codecs.BOM_UTF8.decode("cp1252").encode()):
-        raise ArgumentError('token starts with a byte order mark: read its file with encoding="utf-8"')
-    if invalid := re.search(rb"\xef\xbb\xbf|[^!-~]", data):
+    text = to_bytes("token", token, sys.maxsize).decode("utf-8-sig", "replace").strip(string.whitespace)
+    if invalid := re.search(r"[^!-~]", text):
         other = "a control character" if invalid[0].isascii() else "a character that is not ASCII"
         raise ArgumentError(
             f"token has {_INVISIBLE.get(invalid[0], other)} at position {invalid.start() + 1}, "
             "but must be one line of visible ASCII characters: check how it was copied or read"
         )
-    return to_bytes("token", data, MAX_TOKEN_BYTES)
+    return to_bytes("token", text, MAX_TOKEN_BYTES)
 
 
 def _tls_context(ca: object, context: object) -> ssl.SSLContext | None:

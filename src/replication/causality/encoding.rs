@@ -10,10 +10,11 @@
 //!            [replicas read u8], [register], [field], [length varint, value]
 //!            flags: 1 value, 2 expiry, 4 operation, 8 written by a retry, 16 replaced operations, 32 register,
 //!                   64 replicas read, 128 field
-//! field    = 1 u8 (a value) or 2 u8 (a counter), name length u16, name
-//!          | 3 u8 (a removed counter), name length u16, name, length varint, entries
+//! field    = 1 u8 (a value) or 2 u8 (an old counter), name length u16, name
+//!          | 3 u8 (a removed old counter), name length u16, name, length varint, entries
 //!          | 4 u8 (the key's lifetime), since varint, until varint
 //!          | 5 u8 (a sum), name length u16, name, start varint, written_at minus started at varint, total
+//!            For a base, both numbers are 0.
 //!          | 6 u8, removals
 //!          | 7 u8 (a lifetime with floors), since varint, until varint, floors; further kinds can extend the format
 //! total    = an i128 in 1 to 19 bytes (zigzag, then LEB128)
@@ -34,18 +35,20 @@
 //! replacements = count u32, entries (operation u64, logical time u64, actor u64, counter u64)
 //! ```
 
+use std::sync::Arc;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_wire::codec::{
     DOT_BYTES, Reader, Result, UNLIMITED, flag, get_dot, put_bytes16, put_list, put_option, put_u64s, put_variant,
     put_varint, unknown_tag,
 };
 use sloop_wire::limits::{MAX_FIELD_NAME_BYTES, MAX_OPERATION_ID_BYTES, MAX_VALUE_BYTES};
-use sloop_wire::message::{EditError, Field};
+use sloop_wire::message::EditError;
 use sloop_wire::types::{ActorId, Dot, NodeId, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
 use crate::causality::{
-    AcceptorRecord, Ballot, CausalHistory, CounterFloor, DotRange, Floor, KeyTtl, Marker, Operation, OperationHash,
+    AcceptorRecord, Ballot, CausalHistory, CounterFloor, DotRange, Floor, KeyTtl, Kind, Operation, OperationHash,
     OperationResult, Register, Removals, RemovedTtl, ReplacedRetry, Replacement, Sum, Verdict, Version, VersionExtras,
     VersionSet,
 };
@@ -68,6 +71,9 @@ const KEY_TTL: u8 = 4;
 const SUM: u8 = 5;
 const REMOVALS: u8 = 6;
 const KEY_TTL_WITH_FLOORS: u8 = 7;
+
+/// The start of a sum that is a [base](Kind::Base). No dot has this counter.
+const BASE_START: u64 = 0;
 
 const VERDICTS: [Verdict; 10] = [
     Verdict::Written,
@@ -201,14 +207,14 @@ fn put_version(out: &mut impl BufMut, version: &Version) {
     out.put_u64_le(dot.actor.0);
     put_varint(out, dot.counter);
     let flags = extras.as_deref().map_or(0, |extras| {
-        let VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register, field, .. } = extras;
+        let VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, kind } = extras;
         flag(expires_at.is_some(), HAS_EXPIRY)
             | flag(operation.is_some(), HAS_OPERATION)
             | flag(*is_retry, IS_RETRY)
             | flag(!replaced.is_empty(), HAS_REPLACED)
-            | flag(register.is_some(), HAS_REGISTER)
+            | flag(matches!(kind, Kind::Register(_)), HAS_REGISTER)
             | flag(*replicas_read > 0, HAS_REPLICAS_READ)
-            | flag(field.is_some(), HAS_FIELD)
+            | flag(version.is_of_fields(), HAS_FIELD)
     });
     out.put_u8(flag(value.is_some(), HAS_VALUE) | flags);
     put_varint(out, written_at.0);
@@ -228,7 +234,7 @@ fn put_value(out: &mut impl BufMut, value: &Value) {
 }
 
 fn put_extras(out: &mut impl BufMut, extras: &VersionExtras, written_at: WallTime) {
-    let VersionExtras { expires_at, operation, replaced, replicas_read, register, field, marker, .. } = extras;
+    let VersionExtras { expires_at, operation, replaced, replicas_read, kind, .. } = extras;
     if let Some(expires_at) = expires_at {
         put_varint(out, expires_at.0);
     }
@@ -245,26 +251,19 @@ fn put_extras(out: &mut impl BufMut, extras: &VersionExtras, written_at: WallTim
     if *replicas_read > 0 {
         out.put_u8(*replicas_read);
     }
-    if let Some(register) = register {
-        put_register(out, register);
-    }
-    if let Some(field) = field {
-        put_stored_field(out, field, marker.as_deref(), written_at);
-    }
+    put_kind(out, kind, written_at);
 }
 
-fn put_stored_field(out: &mut impl BufMut, field: &Field, marker: Option<&Marker>, written_at: WallTime) {
-    match marker {
-        None => {
-            out.put_u8(if field.is_counter { COUNTER } else { VALUE });
-            put_bytes16(out, field.name.as_bytes());
+fn put_kind(out: &mut impl BufMut, kind: &Kind, written_at: WallTime) {
+    match kind {
+        Kind::Plain => {}
+        Kind::Register(register) => put_register(out, register),
+        Kind::Field(name) => put_name(out, VALUE, name),
+        Kind::Sum(name, sum) => put_sum(out, name, sum, written_at),
+        Kind::Base(name, count) => {
+            put_sum(out, name, &Sum { start: BASE_START, started_at: written_at, total: (*count).into() }, written_at);
         }
-        Some(Marker::RemovedCounter(entries)) => {
-            out.put_u8(REMOVED_COUNTER);
-            put_bytes16(out, field.name.as_bytes());
-            put_value(out, entries);
-        }
-        Some(Marker::KeyTtl(KeyTtl { since, until }, floors)) => {
+        Kind::KeyTtl(KeyTtl { since, until }, floors) => {
             out.put_u8(if floors.is_empty() { KEY_TTL } else { KEY_TTL_WITH_FLOORS });
             put_varint(out, since.0);
             put_varint(out, until.0);
@@ -272,18 +271,28 @@ fn put_stored_field(out: &mut impl BufMut, field: &Field, marker: Option<&Marker
                 put_floors(out, floors);
             }
         }
-        Some(Marker::Sum(Sum { start, started_at, total })) => {
-            out.put_u8(SUM);
-            put_bytes16(out, field.name.as_bytes());
-            put_varint(out, *start);
-            put_varint(out, written_at.0.wrapping_sub(started_at.0));
-            put_total(out, *total);
-        }
-        Some(Marker::Removals(removals)) => {
+        Kind::Removals(removals) => {
             out.put_u8(REMOVALS);
             put_removals(out, removals);
         }
+        Kind::OldCounter(name) => put_name(out, COUNTER, name),
+        Kind::RemovedOldCounter(name, entries) => {
+            put_name(out, REMOVED_COUNTER, name);
+            put_value(out, entries);
+        }
     }
+}
+
+fn put_name(out: &mut impl BufMut, tag: u8, name: &str) {
+    out.put_u8(tag);
+    put_bytes16(out, name.as_bytes());
+}
+
+fn put_sum(out: &mut impl BufMut, name: &str, sum: &Sum, written_at: WallTime) {
+    put_name(out, SUM, name);
+    put_varint(out, sum.start);
+    put_varint(out, written_at.0.wrapping_sub(sum.started_at.0));
+    put_total(out, sum.total);
 }
 
 fn put_floors(out: &mut impl BufMut, floors: &[CounterFloor]) {
@@ -360,31 +369,44 @@ fn get_total(from: &mut Reader) -> Result<i128> {
     Err(unknown_tag("length of a total", u128::BITS.div_ceil(7)))
 }
 
-fn get_stored_field(
-    from: &mut Reader,
-    has_value: bool,
-    written_at: WallTime,
-) -> Result<(Option<Field>, Option<Box<Marker>>)> {
-    let kind = from.u8("kind of field")?;
-    let is_reserved = matches!(kind, KEY_TTL | KEY_TTL_WITH_FLOORS | REMOVALS);
-    let name = if is_reserved { "" } else { from.str("field name", MAX_FIELD_NAME_BYTES)? };
-    let field = Field { name: name.into(), is_counter: matches!(kind, COUNTER | REMOVED_COUNTER | SUM | REMOVALS) };
-    let marker = match kind {
-        VALUE | COUNTER => return Ok((Some(field), None)),
-        REMOVED_COUNTER if !has_value => Marker::RemovedCounter(get_value(from)?),
-        KEY_TTL if !has_value => Marker::KeyTtl(get_lifetime(from)?, Vec::new()),
+fn get_kind(from: &mut Reader, flags: u8, written_at: WallTime) -> Result<Kind> {
+    match flags & (HAS_REGISTER | HAS_FIELD) {
+        0 => Ok(Kind::Plain),
+        HAS_REGISTER => Ok(Kind::Register(Box::new(get_register(from)?))),
+        HAS_FIELD => get_field(from, flags & HAS_VALUE != 0, written_at),
+        _ => Err(unknown_tag("version flags", flags)),
+    }
+}
+
+fn get_field(from: &mut Reader, has_value: bool, written_at: WallTime) -> Result<Kind> {
+    Ok(match from.u8("kind of field")? {
+        VALUE => Kind::Field(get_name(from)?),
+        SUM => get_sum(from, written_at)?,
+        KEY_TTL if !has_value => Kind::KeyTtl(get_lifetime(from)?, Box::default()),
         KEY_TTL_WITH_FLOORS if !has_value => {
-            Marker::KeyTtl(get_lifetime(from)?, Removals::new(get_floors(from)?, Vec::new()).floors)
+            Kind::KeyTtl(get_lifetime(from)?, Removals::new(get_floors(from)?, Vec::new()).floors.into())
         }
-        SUM => Marker::Sum(Sum {
-            start: from.varint("start")?,
-            started_at: WallTime(written_at.0.wrapping_sub(from.varint("age of the sum")?)),
-            total: get_total(from)?,
-        }),
-        REMOVALS if !has_value => Marker::Removals(get_removals(from)?),
-        _ => return Err(unknown_tag("kind of field", kind)),
-    };
-    Ok((Some(field), Some(Box::new(marker))))
+        REMOVALS if !has_value => Kind::Removals(Box::new(get_removals(from)?)),
+        COUNTER => Kind::OldCounter(get_name(from)?),
+        REMOVED_COUNTER if !has_value => Kind::RemovedOldCounter(get_name(from)?, Box::new(get_value(from)?)),
+        tag => return Err(unknown_tag("kind of field", tag)),
+    })
+}
+
+fn get_name(from: &mut Reader) -> Result<Arc<str>> {
+    Ok(from.str("field name", MAX_FIELD_NAME_BYTES)?.into())
+}
+
+fn get_sum(from: &mut Reader, written_at: WallTime) -> Result<Kind> {
+    let name = get_name(from)?;
+    let start = from.varint("start")?;
+    let started_at = WallTime(written_at.0.wrapping_sub(from.varint("age of the sum")?));
+    let total = get_total(from)?;
+    if start == BASE_START {
+        let count = i64::try_from(total).map_err(|_| unknown_tag("count of a base", total as u64))?;
+        return Ok(Kind::Base(name, count));
+    }
+    Ok(Kind::Sum(name, Box::new(Sum { start, started_at, total })))
 }
 
 /// Encodes a ballot.
@@ -487,11 +509,9 @@ fn get_extras(from: &mut Reader, flags: u8, written_at: WallTime) -> Result<Opti
         replaced.push(OperationHash(from.u64("replaced operation")?));
     }
     let replicas_read = if flags & HAS_REPLICAS_READ == 0 { 0 } else { from.u8("replicas read")? };
-    let register = if flags & HAS_REGISTER == 0 { None } else { Some(Box::new(get_register(from)?)) };
-    let (field, marker) =
-        if flags & HAS_FIELD == 0 { (None, None) } else { get_stored_field(from, flags & HAS_VALUE != 0, written_at)? };
+    let kind = get_kind(from, flags, written_at)?;
     let is_retry = flags & IS_RETRY != 0;
-    Ok(VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register, field, marker }.boxed())
+    Ok(VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, kind }.boxed())
 }
 
 fn get_operation(from: &mut Reader) -> Result<Operation> {

@@ -79,7 +79,7 @@ impl Replica {
         let write = Write { operation, is_retry: step.is_multiple_of(3), ..delete_at(step, Supersedes::All) };
         let applied = self.versions.patch(first, PatchWrite::for_test(patch, write)).expect("the key is small");
         self.versions = applied.versions;
-        assert_eq!(self.versions.as_slice().iter().filter(|version| version.field().is_none()).count(), 1);
+        assert_eq!(self.versions.as_slice().iter().filter(|version| !version.is_of_fields()).count(), 1);
         applied.receipt
     }
 

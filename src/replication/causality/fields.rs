@@ -4,22 +4,19 @@
 //! also creates a *receipt*: a tombstone with the patch's operation id, which the next patch replaces. The id cannot be
 //! on the fields, because a write that replaces one version of an operation replaces them all.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
-use sloop_wire::limits::{
-    MAX_FIELDS, MAX_FIELDS_BYTES, MAX_REMOVED_SUMS, MAX_RESTORED_BYTES, MAX_SIBLINGS, MAX_VERSION_SET_BYTES,
-};
-use sloop_wire::message::{EditError, Field, FieldChange, Patch, PatchTtl, ServerError, VersionLimit};
-use sloop_wire::types::{ActorId, Dot, Value, WallTime};
+use sloop_wire::limits::MAX_REMOVED_SUMS;
+use sloop_wire::message::{Patch, PatchTtl, ServerError, VersionLimit};
+use sloop_wire::types::{Dot, WallTime};
 use smallvec::SmallVec;
 
-use super::counter::Counter;
+use super::field_change::{Fate, PatchContext, Target};
 use super::key_ttl::{Expiries, generation_of};
-use super::sums::Count;
 use super::version_set::is_replaced;
-use super::{KeyTtl, Marker, Removals, Sum, Version, VersionExtras, VersionSet, Write, WriteEnvironment, resets};
+use super::{CounterFloor, KeyTtl, Kind, Removals, Version, VersionSet, Write, WriteEnvironment, old_counters};
 
 /// A patch, and what its coordinator knows about the time.
 #[derive(Clone, Debug)]
@@ -48,27 +45,25 @@ pub struct AppliedPatch {
     pub replicas_read: Option<u8>,
 }
 
-/// One change of a patch, and the versions of its field that the patch has found.
-struct Target<'a> {
-    change: &'a FieldChange,
-    /// The counter's versions from before cluster version 5.
-    counter: Counter,
-    count: Count,
-    /// The sum of the coordinator's actor, which an add extends.
-    own_sum: Option<Sum>,
-    written_at: WallTime,
-    kept: usize,
-}
-
-/// What a patch has found in its key, and takes out of it.
-struct Scan<'a> {
-    actor: ActorId,
-    written_at: WallTime,
-    later: Range<WallTime>,
-    expiries: Expiries,
-    removals: Cow<'a, Removals>,
-    /// The versions that are removed, rather than replaced by a newer state.
-    removed: Vec<&'a Version>,
+/// A patch that is being applied.
+struct Patcher<'a> {
+    before: &'a VersionSet,
+    patch: &'a Patch,
+    cx: PatchContext<'a>,
+    environment: WriteEnvironment<'a>,
+    /// When the key has last expired, or time 0.
+    expired_at: WallTime,
+    /// The end of the key's new lifetime, if the patch changes it.
+    ttl_end: Option<WallTime>,
+    targets: BTreeMap<&'a Arc<str>, Target<'a>>,
+    /// The versions after the patch, apart from its receipt. New ones have no logical time yet, and drafts no dot.
+    versions: SmallVec<Version, 1>,
+    /// The receipts, tombstones and expired values that the new receipt replaces.
+    replaced: SmallVec<Version, 1>,
+    /// The floors of the sums that the patch removes.
+    floors: Vec<CounterFloor>,
+    keeps_later: bool,
+    next_dot: Dot,
 }
 
 impl<'a> PatchWrite<'a> {
@@ -78,22 +73,14 @@ impl<'a> PatchWrite<'a> {
         let now = write.written_at;
         PatchWrite { patch, write, later: now..now, environment: WriteEnvironment::for_test(now) }
     }
-
-    /// Returns the end of the key's new lifetime, if the patch changes it.
-    fn ttl_end(&self) -> Option<WallTime> {
-        match self.patch.ttl {
-            PatchTtl::Key => self.write.expires_at,
-            PatchTtl::Clear => Some(KeyTtl::NEVER),
-        }
-    }
 }
 
 impl VersionSet {
     /// Applies a patch. Its versions get consecutive dots from `first`.
     ///
     /// # Errors
-    /// [`VersionLimit`] if the patch would grow the key beyond a limit, and [`EditError::Overflow`] if it would take a
-    /// count out of range. One that only removes never fails.
+    /// [`VersionLimit`] if the patch would grow the key beyond a limit, and [`ServerError::EditRejected`] if it would
+    /// take a count out of range. One that only removes never fails.
     ///
     /// # Panics
     /// If the history already covers the dots.
@@ -101,159 +88,137 @@ impl VersionSet {
         if let Some(copy) = &patch.patch.copy {
             return self.restore(first, &copy.values, patch);
         }
-        let ttl_end = patch.ttl_end();
-        let PatchWrite { patch, mut write, later, environment } = patch;
-        let WriteEnvironment { expired_by, gc_before, .. } = environment;
+        let mut patcher = Patcher::new(self, first, &patch);
+        patcher.visit_versions();
+        patcher.patch_old_counters()?;
+        patcher.write_fields()?;
+        patcher.write_ttl();
+        patcher.write_removals()?;
+        patcher.write_receipt(patch.write)
+    }
+}
+
+impl<'a> Patcher<'a> {
+    fn new(before: &'a VersionSet, first: Dot, request: &PatchWrite<'a>) -> Patcher<'a> {
+        let &PatchWrite { patch, ref write, ref later, environment } = request;
         let written_at = write.written_at;
-        write.expires_at = None;
-        let target = |change| Target::new(change, written_at);
-        let mut targets = BTreeMap::from_iter(patch.changes.iter().map(|(name, change)| (name, target(change))));
-
-        let expiries = Expiries::of(&self.versions);
-        let expired_at = expiries.passed_by(expired_by);
-        let unexpired = self.with_expired_counters_reset(expired_at, written_at)?;
-        let removals = Removals::after_expiry(&self.versions, expired_at);
-        let mut scan = Scan { actor: first.actor, written_at, later, expiries, removals, removed: vec![] };
-        let mut versions: SmallVec<Version, 1> = SmallVec::with_capacity(self.versions.len() + targets.len() + 2);
-        let mut replaced = VersionSet { history: self.history.clone(), ..VersionSet::default() };
-        let mut keeps_later = false;
-        let mut last_logical_time = 0;
-        let last_ended = self.versions.iter().filter_map(Version::key_ttl).filter(|ttl| ttl.until == expired_at);
-        let last_start = last_ended.map(|ttl| ttl.since).min().unwrap_or_default();
-        for version in unexpired.iter() {
-            last_logical_time = last_logical_time.max(version.logical_time);
-            let is_replaced = match (version.field(), version.marker()) {
-                // A lifetime that has ended still covers the fields that this coordinator has not seen, until a
-                // later one does.
-                (_, Some(Marker::KeyTtl(lifetime, floors))) if lifetime.until <= expired_at => {
-                    let is_past = lifetime.until < expired_at;
-                    let is_obsolete = is_past && lifetime.until <= gc_before;
-                    // The removals take over its floors, which would otherwise pile up for the grace period. The copy
-                    // can survive a concurrent delete, so it must end before the lifetime that follows it.
-                    let sheds_floors = is_past && !is_obsolete && !floors.is_empty() && lifetime.until <= last_start;
-                    if sheds_floors {
-                        let logical_time = version.logical_time;
-                        versions.push(Version { logical_time, ..lifetime.draft(&[], version.written_at) });
-                    }
-                    is_obsolete || sheds_floors
-                }
-                (_, Some(Marker::KeyTtl(..))) => {
-                    let is_later = ttl_end.is_some() && version.is_later(&scan.later);
-                    keeps_later |= is_later;
-                    ttl_end.is_some() && !is_later
-                }
-                (_, Some(Marker::Removals(_))) => false,
-                _ if version.entries().is_none()
-                    && (version.is_tombstone() || scan.expiries.has_expired(version, expired_by)) =>
-                {
-                    scan.removed.extend(version.sum().map(|_| version));
-                    true
-                }
-                (None, _) => false,
-                (Some(field), _) => {
-                    targets.get_mut(&field.name).is_some_and(|target| target.replaces(version, &mut scan))
-                }
-            };
-            if !is_replaced {
-                versions.push(version.clone());
-            } else if version.field().is_none() {
-                replaced.versions.push(version.clone());
-            }
+        let expiries = Expiries::of(&before.versions);
+        let expired_at = expiries.passed_by(environment.expired_by);
+        let removals = Removals::after_expiry(&before.versions, expired_at);
+        Patcher {
+            before,
+            patch,
+            cx: PatchContext { actor: first.actor, written_at, later: later.clone(), expiries, removals },
+            environment,
+            expired_at,
+            ttl_end: match patch.ttl {
+                PatchTtl::Key => write.expires_at,
+                PatchTtl::Clear => Some(KeyTtl::NEVER),
+            },
+            targets: patch.changes.iter().map(|(name, change)| (name, Target::new(change, written_at))).collect(),
+            versions: SmallVec::with_capacity(before.versions.len() + patch.changes.len() + 2),
+            replaced: SmallVec::new(),
+            floors: Vec::new(),
+            keeps_later: false,
+            next_dot: first,
         }
-        if keeps_later || targets.values().any(|target| target.kept > 0) {
-            // If clocks are wrong, what the patch keeps may be earlier after all.
-            write.replicas_read = 0;
-        }
-        versions.extend(resets::reset_all(scan.removed.iter().copied(), written_at, written_at)?);
-
-        let mut dot = first;
-        let mut may_grow = false;
-        let mut has_new_counter = false;
-        for (name, target) in targets.into_iter().filter(|(_, target)| *target.change != FieldChange::Remove) {
-            let is_counter = !matches!(target.change, FieldChange::Set(_));
-            may_grow |= target.own_sum.is_none();
-            has_new_counter |= is_counter && target.count.is_empty() && target.counter.is_empty();
-            let (value, sum) = target.new_value(dot)?;
-            let extras = VersionExtras {
-                field: Some(Field { name: name.clone(), is_counter }),
-                marker: sum.map(|sum| Box::new(Marker::Sum(sum))),
-                ..VersionExtras::default()
-            };
-            let extras = Some(Box::new(extras));
-            versions.push(Version { dot, value: Some(value), written_at: target.written_at, logical_time: 0, extras });
-            dot.counter += 1;
-        }
-        if let Some(until) = ttl_end {
-            let since = self.alive_since(&scan.expiries, expired_by).min(written_at);
-            versions.push(KeyTtl { since, until }.draft(&versions, written_at));
-        }
-        let forgotten = resets::forgettable(versions.iter(), &environment);
-        if !forgotten.is_empty() {
-            versions.retain(|version| !version.belongs_to(&forgotten));
-        }
-        if !scan.removals.is_empty() || !scan.removed.is_empty() {
-            let mut removals = scan.removals.with(scan.removed.iter().filter_map(|version| version.floor()), &[]);
-            removals.tidy(&versions, first.actor, &environment);
-            let floors = removals.floors().len();
-            if has_new_counter && floors > MAX_REMOVED_SUMS && !patch.is_restore {
-                return Err(VersionLimit::RemovedCounters { floors, max: MAX_REMOVED_SUMS }.into());
-            }
-            let draft = removals.replace_in(&mut versions, written_at);
-            versions.extend(draft);
-        }
-        for draft in versions.iter_mut().filter(|version| version.dot == Dot::NONE) {
-            draft.dot = dot;
-            dot.counter += 1;
-        }
-
-        let replicas_read = write.replicas_read;
-        let mut after = replaced.create(dot, write)?.versions;
-        let logical_time = after.logical_time().max(generation_of(last_logical_time));
-        for new in versions.iter_mut().filter(|version| version.logical_time == 0) {
-            new.logical_time = logical_time;
-        }
-        versions.retain(|version| !is_replaced(&after.history, version));
-        versions.append(&mut after.versions);
-        versions.sort_by_key(|version| version.dot);
-        after.versions = versions.into();
-        if may_grow {
-            self.check_field_limits(&after, patch.is_restore)?;
-        }
-        Ok(AppliedPatch { receipt: dot, last: dot, replicas_read: Some(replicas_read), versions: after })
     }
 
-    /// Resets the counters from before cluster version 5 as of `expired_at`, by markers with the timestamp
-    /// `written_at`.
-    fn with_expired_counters_reset(
-        &self,
-        expired_at: WallTime,
-        written_at: WallTime,
-    ) -> Result<Cow<'_, [Version]>, VersionLimit> {
-        if expired_at == WallTime(0) || !self.has_old_counters() {
-            return Ok(Cow::Borrowed(&self.versions));
-        }
-        let mut unexpired = Vec::from_iter(self.versions.iter().filter(|version| version.entries().is_none()).cloned());
-        for versions in resets::counters(&self.versions).chunk_by(resets::is_same_field) {
-            let (expired, live) = resets::split_at_expiry(versions, expired_at);
-            // A later remove may have missed expired adds, which must not appear now.
-            let (reset, kept) = if resets::is_visible(live) { (expired, live) } else { (versions, &[][..]) };
-            if !expired.is_empty() && resets::is_visible(reset) {
-                unexpired.extend(resets::reset_all(reset.iter().copied(), expired_at, written_at)?);
-                unexpired.extend(kept.iter().copied().cloned());
-            } else {
-                unexpired.extend(versions.iter().copied().cloned());
+    /// Decides which of the stored versions remain, apart from the old counters.
+    fn visit_versions(&mut self) {
+        let before = self.before;
+        for version in before.versions.iter().filter(|version| !version.is_old_counter()) {
+            let fate = self.visit(version);
+            self.keeps_later |= fate == Fate::KeptAsLater;
+            match fate {
+                Fate::Kept | Fate::KeptAsLater => self.versions.push(version.clone()),
+                Fate::Replaced | Fate::Removed if !version.is_of_fields() => self.replaced.push(version.clone()),
+                Fate::Replaced => {}
+                Fate::Removed => self.floors.extend(version.floor()),
             }
         }
-        Ok(Cow::Owned(unexpired))
     }
 
-    /// Returns the earliest time at which the key had a field or a lifetime that has not expired at `now`.
-    fn alive_since(&self, expiries: &Expiries, now: WallTime) -> WallTime {
-        let expired_at = expiries.passed_by(now);
-        let alive = self.versions.iter().filter(|version| {
-            version.field().is_some()
-                && version.written_at >= expired_at
-                && expiries.by_removed_ttl(version).is_none_or(|end| now < end)
+    fn visit(&mut self, version: &Version) -> Fate {
+        match version.kind() {
+            Kind::KeyTtl(lifetime, floors) if lifetime.until <= self.expired_at => {
+                self.visit_ended_ttl(version, *lifetime, floors)
+            }
+            Kind::KeyTtl(..) if self.ttl_end.is_none() => Fate::Kept,
+            Kind::KeyTtl(..) if version.is_later(&self.cx.later) => Fate::KeptAsLater,
+            Kind::KeyTtl(..) => Fate::Replaced,
+            Kind::Removals(_) => Fate::Kept,
+            _ if version.is_tombstone() || self.cx.expiries.has_expired(version, self.environment.expired_by) => {
+                Fate::Removed
+            }
+            _ => match version.name().and_then(|name| self.targets.get_mut(name)) {
+                Some(target) => target.visit(version, &self.cx),
+                None => Fate::Kept,
+            },
+        }
+    }
+
+    /// A lifetime that has ended still covers the fields that this coordinator has not seen, until a later one does.
+    fn visit_ended_ttl(&mut self, version: &Version, lifetime: KeyTtl, floors: &[CounterFloor]) -> Fate {
+        if lifetime.until == self.expired_at {
+            return Fate::Kept;
+        }
+        if lifetime.until <= self.environment.gc_before {
+            return Fate::Removed;
+        }
+        // The removals take over its floors, which would otherwise pile up for the grace period. The copy can survive a
+        // concurrent delete, so it must end before the lifetime that follows it.
+        if floors.is_empty() || lifetime.until > self.start_of_last_ended_ttl() {
+            return Fate::Kept;
+        }
+        self.versions.push(Version { logical_time: version.logical_time, ..lifetime.draft(&[], version.written_at) });
+        Fate::Replaced
+    }
+
+    fn start_of_last_ended_ttl(&self) -> WallTime {
+        let lifetimes = self.before.versions.iter().filter_map(Version::key_ttl);
+        lifetimes.filter(|ttl| ttl.until == self.expired_at).map(|ttl| ttl.since).min().unwrap_or_default()
+    }
+
+    fn patch_old_counters(&mut self) -> Result<(), VersionLimit> {
+        let PatchContext { written_at, later, .. } = &self.cx;
+        let stored = &self.before.versions;
+        let old = old_counters::patch(stored, self.patch, *written_at, later, self.expired_at, &self.environment)?;
+        for (name, count) in old.counts {
+            if let Some(target) = self.targets.get_mut(&name) {
+                target.old_count = Some(count);
+            }
+        }
+        self.versions.extend(old.versions);
+        self.keeps_later |= old.keeps_later;
+        Ok(())
+    }
+
+    /// Creates the versions of the sets and adds, in the order of their names.
+    fn write_fields(&mut self) -> Result<(), ServerError> {
+        for (name, target) in &self.targets {
+            if let Some(version) = target.new_version(name, self.next_dot)? {
+                self.versions.push(version);
+                self.next_dot.counter += 1;
+            }
+        }
+        Ok(())
+    }
+
+    fn write_ttl(&mut self) {
+        if let Some(until) = self.ttl_end {
+            let since = self.alive_since().min(self.cx.written_at);
+            let draft = KeyTtl { since, until }.draft(&self.versions, self.cx.written_at);
+            self.versions.push(draft);
+        }
+    }
+
+    /// Returns the earliest time at which the key had a field or a lifetime that has not expired.
+    fn alive_since(&self) -> WallTime {
+        let alive = self.before.versions.iter().filter(|version| {
+            version.is_of_fields()
+                && version.written_at >= self.expired_at
+                && self.cx.expiries.by_removed_ttl(version).is_none_or(|end| self.environment.expired_by < end)
         });
         let starts = alive.filter_map(|version| match version.key_ttl() {
             Some(lifetime) => Some(lifetime.since),
@@ -262,113 +227,44 @@ impl VersionSet {
         starts.min().unwrap_or(KeyTtl::NEVER)
     }
 
-    /// Merges can push a key over the limits on fields. It then still accepts the patches that do not make it larger.
-    pub(super) fn check_field_limits(&self, after: &VersionSet, is_restore: bool) -> Result<(), VersionLimit> {
-        let bytes = after.bytes();
-        let max = if is_restore { MAX_RESTORED_BYTES } else { MAX_VERSION_SET_BYTES };
-        if bytes > max {
-            return Err(VersionLimit::Bytes { bytes, max });
-        }
-        // One version is the receipt.
-        if is_restore || (after.versions.len() <= MAX_FIELDS + 1 && bytes <= MAX_FIELDS_BYTES) {
+    /// Stores the floors of the removed sums, and forgets the removals that no write can need any more.
+    fn write_removals(&mut self) -> Result<(), VersionLimit> {
+        if self.cx.removals.is_empty() && self.floors.is_empty() {
             return Ok(());
         }
-        let (fields, bytes) = after.field_count_and_bytes();
-        if fields > MAX_FIELDS && fields > self.field_count_and_bytes().0 {
-            return Err(VersionLimit::Fields { fields, max: MAX_FIELDS });
+        let mut removals = self.cx.removals.with(self.floors.iter().copied(), &[]);
+        removals.tidy(&self.versions, self.cx.actor, &self.environment);
+        let floors = removals.floors().len();
+        if floors > MAX_REMOVED_SUMS && !self.patch.is_restore && self.targets.values().any(Target::starts_counter) {
+            return Err(VersionLimit::RemovedCounters { floors, max: MAX_REMOVED_SUMS });
         }
-        if bytes > MAX_FIELDS_BYTES && bytes > self.field_count_and_bytes().1 {
-            return Err(VersionLimit::FieldBytes { bytes, max: MAX_FIELDS_BYTES });
-        }
+        let draft = removals.replace_in(&mut self.versions, self.cx.written_at);
+        self.versions.extend(draft);
         Ok(())
     }
 
-    /// Returns the number of fields and their size in bytes, counting only the largest sibling of each.
-    fn field_count_and_bytes(&self) -> (usize, usize) {
-        let mut sizes = BTreeMap::new();
-        for (version, value) in self.with_values() {
-            let Some(field) = version.field() else { continue };
-            let bytes = field.name.len() + if field.is_counter { size_of::<i64>() } else { value.len() };
-            let largest = sizes.entry(field).or_insert(0);
-            *largest = bytes.max(*largest);
+    /// Gives the drafts their dots, creates the receipt with the last one, and checks the limits of the result.
+    fn write_receipt(self, write: Write) -> Result<AppliedPatch, ServerError> {
+        let Patcher { before, patch, targets, mut versions, replaced, keeps_later, next_dot: mut dot, .. } = self;
+        for draft in versions.iter_mut().filter(|version| version.dot == Dot::NONE) {
+            draft.dot = dot;
+            dot.counter += 1;
         }
-        (sizes.len(), sizes.values().sum())
-    }
-
-    /// Returns the memory that the fields take beyond [`VersionSet::bytes`]. Each has three allocations.
-    pub fn field_overhead_bytes(&self) -> usize {
-        let fields = self.versions.iter().filter(|version| version.field().is_some()).count();
-        fields * (size_of::<Version>() + size_of::<VersionExtras>())
-    }
-}
-
-impl<'a> Target<'a> {
-    fn new(change: &'a FieldChange, written_at: WallTime) -> Target<'a> {
-        Target { change, counter: Counter::default(), count: Count::default(), own_sum: None, written_at, kept: 0 }
-    }
-
-    /// Takes note of a version with the name of the field, and returns whether the change replaces it.
-    fn replaces<'v>(&mut self, version: &'v Version, scan: &mut Scan<'v>) -> bool {
-        match (self.change, version.is_counter()) {
-            (FieldChange::Set(_), false) | (FieldChange::Remove, _) if version.is_later(&scan.later) => {
-                self.kept += 1;
-                false
-            }
-            (FieldChange::Set(_), is_counter) => !is_counter,
-            (FieldChange::Add(_), false) => false,
-            (FieldChange::Add(_), true) => self.extends(version, scan),
-            (FieldChange::Remove, _) => {
-                scan.removed.push(version);
-                true
-            }
+        // If clocks are wrong, what the patch keeps may be earlier after all.
+        let replicas_read = if keeps_later { 0 } else { write.replicas_read };
+        let replaced = VersionSet { history: before.history.clone(), versions: replaced.into(), omitted_bytes: 0 };
+        let mut after = replaced.create(dot, Write { replicas_read, expires_at: None, ..write })?.versions;
+        let logical_time = after.logical_time().max(generation_of(before.logical_time()));
+        for new in versions.iter_mut().filter(|version| version.logical_time == 0) {
+            new.logical_time = logical_time;
         }
-    }
-
-    /// Counts a version of the counter, and returns whether the new version builds on it.
-    fn extends(&mut self, version: &Version, scan: &Scan) -> bool {
-        self.count.add(version, &scan.removals);
-        let is_extended = match version.sum() {
-            Some(sum) => {
-                // All adds of a sum expire together.
-                let is_extended = version.dot.actor == scan.actor
-                    && sum.start != Sum::BASE
-                    && self.own_sum.is_none()
-                    && !scan.expiries.has_expired(version, scan.written_at)
-                    && scan.expiries.by_removed_ttl(version).is_none();
-                if is_extended {
-                    self.own_sum = Some(*sum);
-                }
-                is_extended
-            }
-            None => {
-                if let Some(entries) = version.entries() {
-                    self.counter.merge(entries);
-                }
-                false
-            }
-        };
-        // Keep the newest timestamp that is not in the future, so that a late add makes no count expire early.
-        if is_extended && version.written_at < scan.later.end.max(scan.later.start) {
-            self.written_at = self.written_at.max(version.written_at);
+        versions.retain(|version| !is_replaced(&after.history, version));
+        versions.append(&mut after.versions);
+        versions.sort_by_key(|version| version.dot);
+        after.versions = versions.into();
+        if targets.values().any(Target::may_grow) {
+            before.check_field_limits(&after, patch.is_restore)?;
         }
-        is_extended
-    }
-
-    fn new_value(&self, dot: Dot) -> Result<(Value, Option<Sum>), ServerError> {
-        let new_sum = |start, total| Sum { start, started_at: self.written_at, total };
-        match *self.change {
-            FieldChange::Set(_) if self.kept >= MAX_SIBLINGS => {
-                Err(VersionLimit::Siblings { siblings: self.kept + 1, max: MAX_SIBLINGS }.into())
-            }
-            FieldChange::Set(ref value) => Ok((value.clone(), None)),
-            FieldChange::Add(amount) if !self.count.has_room_for(self.counter.count(), amount) => {
-                Err(EditError::Overflow.into())
-            }
-            FieldChange::Add(amount) => {
-                let sum = self.own_sum.unwrap_or(new_sum(dot.counter, 0));
-                Ok((Value::default(), Some(Sum { total: sum.total.wrapping_add(amount.into()), ..sum })))
-            }
-            FieldChange::Remove => unreachable!("a remove creates no value"),
-        }
+        Ok(AppliedPatch { receipt: dot, last: dot, replicas_read: Some(replicas_read), versions: after })
     }
 }

@@ -1,6 +1,6 @@
 //! When the fields of a key expire (docs/internals/replication.md, "Fields").
 //!
-//! A patch with a TTL sets a reserved field to a [`KeyTtl`]. Concurrent patches leave siblings, of which the one that
+//! A patch with a TTL creates a version with a [`KeyTtl`]. Concurrent patches leave siblings, of which the one that
 //! ends last counts. However, a coordinator that has none of the key's data cannot know that the key has expired. A
 //! lifetime therefore extends only those that had not ended when it began.
 //!
@@ -10,11 +10,10 @@
 //! A put or delete ends the TTL for the fields that are written after it, but not for those that it has missed. It
 //! starts a new *generation* of logical time, which tells the two apart without a clock.
 
-use sloop_wire::message::Field;
 use sloop_wire::types::WallTime;
 use smallvec::SmallVec;
 
-use super::{CounterFloor, Marker, Removals, Version, WriteEnvironment};
+use super::{CounterFloor, Kind, Removals, Version, WriteEnvironment};
 
 /// The time for which a patch keeps the fields of its key, in cluster time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,8 +32,7 @@ impl KeyTtl {
     pub(super) fn draft(self, versions: &[Version], written_at: WallTime) -> Version {
         let expiring = versions.iter().filter(|version| self.until != KeyTtl::NEVER && version.written_at < self.until);
         let floors = Removals::new(expiring.filter_map(Version::floor).collect(), Vec::new()).floors;
-        let field = Field { name: "".into(), is_counter: false };
-        Version::draft(field, None, Some(Marker::KeyTtl(self, floors)), written_at)
+        Version::draft(Kind::KeyTtl(self, floors.into()), None, written_at)
     }
 }
 
@@ -66,8 +64,7 @@ pub(super) struct Expiries {
 impl Expiries {
     #[inline]
     pub(super) fn of(versions: &[Version]) -> Expiries {
-        let has_ttl = |marker: &Marker| matches!(marker, Marker::KeyTtl(..) | Marker::Removals(_));
-        if versions.iter().filter_map(Version::marker).any(has_ttl) {
+        if versions.iter().any(|version| matches!(version.kind(), Kind::KeyTtl(..) | Kind::Removals(_))) {
             Expiries::merge(versions)
         } else {
             Expiries::default()
@@ -116,7 +113,7 @@ impl Expiries {
     /// Returns when a field expires that has survived the put or delete of its key.
     #[inline]
     pub(super) fn by_removed_ttl(&self, version: &Version) -> Option<WallTime> {
-        if self.removed.is_empty() || version.entries().is_some() {
+        if self.removed.is_empty() || version.is_old_counter() {
             return None;
         }
         let ttls = self.removed.iter().filter(|ttl| version.logical_time < ttl.before);
@@ -176,16 +173,16 @@ pub(super) fn retain_needed(ttls: &mut Vec<RemovedTtl>, versions: &[Version], en
 }
 
 impl Version {
-    /// Returns the lifetime that the version gives its key, if it belongs to the reserved field.
+    /// Returns the lifetime that the version gives its key, if it is a TTL.
     #[inline]
     pub fn key_ttl(&self) -> Option<KeyTtl> {
-        if let Marker::KeyTtl(lifetime, _) = self.marker()? { Some(*lifetime) } else { None }
+        if let Kind::KeyTtl(lifetime, _) = self.kind() { Some(*lifetime) } else { None }
     }
 
     /// Returns the floors that the version's lifetime has left, if the key has expired at `expired_at`.
     pub(super) fn expired_floors(&self, expired_at: WallTime) -> &[CounterFloor] {
-        match self.marker() {
-            Some(Marker::KeyTtl(lifetime, floors)) if lifetime.until <= expired_at => floors,
+        match self.kind() {
+            Kind::KeyTtl(lifetime, floors) if lifetime.until <= expired_at => floors,
             _ => &[],
         }
     }
@@ -193,6 +190,6 @@ impl Version {
     /// Returns whether the version belongs to a field, and was written before `time`.
     #[inline]
     pub(super) fn is_field_before(&self, time: WallTime) -> bool {
-        self.written_at < time && self.field().is_some()
+        self.written_at < time && self.is_of_fields()
     }
 }

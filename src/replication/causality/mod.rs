@@ -13,7 +13,8 @@
 //! They all remain until a write replaces one of them. That write has a higher logical (Lamport) time, and replaces the
 //! others by their operation id.
 //!
-//! A *field* is a version with a name, so the same join merges the fields of a key: see [`VersionSet::patch`].
+//! A *field* is a version with a name, so the same join merges the fields of a key: see [`Kind`] and
+//! [`VersionSet::patch`].
 //!
 //! Linearizable keys use the same type with a different merge: see [`Register`].
 //!
@@ -22,15 +23,17 @@
 //! reusing an actor loses data.
 
 mod version;
+mod kind;
 mod sized_versions;
 mod history;
 mod version_set;
 mod write;
-mod counter;
 mod sums;
 mod key_ttl;
 mod removals;
-mod resets;
+mod old_counters;
+mod field_limits;
+mod field_change;
 mod fields;
 mod restore;
 mod siblings;
@@ -57,11 +60,12 @@ pub use context::{Context, ContextKey};
 pub use fields::{AppliedPatch, PatchWrite};
 pub use history::{CausalHistory, DotRange, ReplacedRetry};
 pub use key_ttl::{KeyTtl, RemovedTtl};
+pub use kind::Kind;
 pub use register::{AcceptorRecord, Ballot, Floor, OperationResult, Register, Verdict};
 pub use removals::{Removals, Replaced, WriteEnvironment};
 pub use splice::Splice;
 pub(crate) use sums::SumId;
 pub use sums::{CounterFloor, Sum};
-pub use version::{Marker, Operation, OperationHash, Version, VersionExtras};
+pub use version::{Operation, OperationHash, Version, VersionExtras};
 pub use version_set::{Replacement, VersionSet};
 pub use write::{CreatedVersion, Supersedes, Write};

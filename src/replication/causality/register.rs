@@ -12,7 +12,7 @@ use sloop_wire::message::EditError;
 use sloop_wire::types::{ActorId, Dot, NodeId, Value, WallTime};
 use smallvec::SmallVec;
 
-use super::{CausalHistory, DotRange, Version, VersionExtras, VersionSet};
+use super::{CausalHistory, DotRange, Kind, Version, VersionExtras, VersionSet};
 use crate::limits::DEDUP_WINDOW;
 
 /// A Paxos ballot, which covers all keys of a partition. The default is lower than any ballot in use.
@@ -152,7 +152,7 @@ impl Register {
         expires_at: Option<WallTime>,
     ) -> VersionSet {
         let dot = Dot { actor: self.ballot.proposer, counter };
-        let extras = VersionExtras { expires_at, register: Some(Box::new(self)), ..VersionExtras::default() };
+        let extras = VersionExtras { expires_at, kind: Kind::Register(Box::new(self)), ..VersionExtras::default() };
         let version = Version { dot, value, written_at, logical_time: 0, extras: Some(Box::new(extras)) };
         let history = CausalHistory::from_iter([DotRange::up_to(dot)]);
         VersionSet { history, versions: SmallVec::inline([version]).into(), omitted_bytes: 0 }
@@ -163,7 +163,7 @@ impl Version {
     /// Returns the register if this is the version of a linearizable key.
     #[inline]
     pub fn register(&self) -> Option<&Register> {
-        self.extras.as_ref()?.register.as_deref()
+        if let Kind::Register(register) = self.kind() { Some(register) } else { None }
     }
 }
 
@@ -178,7 +178,7 @@ impl VersionSet {
     #[must_use]
     pub fn with_voter(mut self: Arc<Self>, voter: NodeId) -> Arc<VersionSet> {
         let extras = Arc::make_mut(&mut self).versions.first_mut().and_then(|version| version.extras.as_mut());
-        if let Some(register) = extras.and_then(|extras| extras.register.as_mut()) {
+        if let Some(Kind::Register(register)) = extras.map(|extras| &mut extras.kind) {
             register.voter = Some(voter);
         }
         self

@@ -6,14 +6,14 @@
 
 use std::borrow::Cow;
 
-use sloop_wire::message::{ContextError, Field, ServerError};
+use sloop_wire::message::{ContextError, ServerError};
 use sloop_wire::types::{ActorId, Dot, WallTime};
 use smallvec::SmallVec;
 
 use super::digest::Digest;
 use super::key_ttl::{self, Expiries, RemovedTtl};
 use super::sums::SumId;
-use super::{Context, CounterFloor, CreatedVersion, DotRange, Marker, Supersedes, Version, VersionSet, Write};
+use super::{Context, CounterFloor, CreatedVersion, DotRange, Kind, Supersedes, Version, VersionSet, Write};
 
 /// The floors of removed sums, and the TTLs of deleted fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -159,8 +159,7 @@ impl Removals {
         }
         // Whoever sees the version then writes in a generation to which its TTLs do not apply.
         let logical_time = self.ttls.iter().map(|ttl| ttl.before).max().unwrap_or(0);
-        let field = Field { name: "".into(), is_counter: true };
-        Some(Version { logical_time, ..Version::draft(field, None, Some(Marker::Removals(self)), written_at) })
+        Some(Version { logical_time, ..Version::draft(Kind::Removals(Box::new(self)), None, written_at) })
     }
 }
 
@@ -175,7 +174,7 @@ impl Version {
     /// Returns the removals, if this is the version that stores them.
     #[inline]
     pub fn removals(&self) -> Option<&Removals> {
-        if let Marker::Removals(removals) = self.marker()? { Some(removals) } else { None }
+        if let Kind::Removals(removals) = self.kind() { Some(removals) } else { None }
     }
 }
 
@@ -191,7 +190,7 @@ impl VersionSet {
         let is_extended = |context: &Context| {
             !context.awaited.is_empty() || context.removals.as_ref().is_none_or(|seen| !seen.is_empty())
         };
-        self.versions.iter().any(|version| version.field().is_some())
+        self.versions.iter().any(Version::is_of_fields)
             || matches!(supersedes, Supersedes::Seen(context) if is_extended(context))
     }
 

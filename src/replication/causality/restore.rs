@@ -5,12 +5,11 @@
 
 use sloop_wire::limits::{MAX_RESTORED_FIELDS, MAX_RESTORED_SIBLINGS, MAX_SIBLINGS};
 use sloop_wire::message::{Expiry, SavedValue, ServerError, VersionLimit, parse_integer};
-use sloop_wire::types::{Dot, OperationId};
+use sloop_wire::types::{Dot, OperationId, Value, WallTime};
 
 use super::version_set::is_replaced;
 use super::{
-    AppliedPatch, DotRange, KeyTtl, Marker, Operation, PatchWrite, Replaced, Sum, Version, VersionExtras, VersionSet,
-    Write,
+    AppliedPatch, DotRange, KeyTtl, Kind, Operation, PatchWrite, Replaced, Version, VersionExtras, VersionSet, Write,
 };
 
 impl VersionSet {
@@ -41,29 +40,12 @@ impl VersionSet {
 
         let mut dot = last;
         for (i, saved) in (0_u64..).zip(values) {
-            let mut value = Some(saved.value.clone());
-            let mut extras =
-                VersionExtras { field: saved.field.clone(), expires_at: saved.expires_at, ..VersionExtras::default() };
-            match &saved.field {
-                // Each sibling is an operation of its own, so that a get hides its duplicate from a repeated restore.
-                None => {
-                    extras.operation = operation.map(|hash| {
-                        let id = OperationId::new([hash.0, i].map(u64::to_le_bytes).concat());
-                        Operation::new(id.expect("16 bytes are a valid operation id"), 0)
-                    });
-                    extras.is_retry = is_retry && operation.is_some();
-                }
-                Some(field) if field.is_counter => {
-                    let count = parse_integer(saved.value.as_bytes()).unwrap_or_default();
-                    let base = Sum { start: Sum::BASE, started_at: written_at, total: count.into() };
-                    (value, extras.marker) = (Some(Default::default()), Some(Box::new(Marker::Sum(base))));
-                }
-                Some(_) if saved.is_key_ttl() => {
-                    let until = extras.expires_at.take().unwrap_or(KeyTtl::NEVER);
-                    let lifetime = KeyTtl { since: written_at, until };
-                    (value, extras.marker) = (None, Some(Box::new(Marker::KeyTtl(lifetime, Vec::new()))));
-                }
-                Some(_) => {}
+            let (value, mut extras) = restored(saved, written_at);
+            // Each sibling is an operation of its own, so that a get hides its duplicate from a repeated restore.
+            if let (None, Some(hash)) = (&saved.field, operation) {
+                let id = OperationId::new([hash.0, i].map(u64::to_le_bytes).concat());
+                extras.operation = Some(Operation::new(id.expect("16 bytes are a valid operation id"), 0));
+                extras.is_retry = is_retry;
             }
             dot.counter += 1;
             after.versions.push(Version { dot, value, written_at, logical_time, extras: extras.boxed() });
@@ -80,7 +62,7 @@ impl VersionSet {
     /// Checks the number of siblings of the key, and of each field.
     fn check_siblings(&self, is_restore: bool) -> Result<(), VersionLimit> {
         let values = self.with_values().filter(|(version, _)| !version.is_counter());
-        let mut fields = Vec::from_iter(values.map(|(version, _)| version.field()));
+        let mut fields = Vec::from_iter(values.map(|(version, _)| version.name()));
         fields.sort_unstable();
         for same in fields.chunk_by(|left, right| left == right) {
             let restored = if same[0].is_some() { MAX_RESTORED_FIELDS } else { MAX_RESTORED_SIBLINGS };
@@ -91,4 +73,21 @@ impl VersionSet {
         }
         Ok(())
     }
+}
+
+/// Returns the value and the attributes of the version that restores `saved`.
+fn restored(saved: &SavedValue, written_at: WallTime) -> (Option<Value>, VersionExtras) {
+    let (kind, value) = match &saved.field {
+        None => (Kind::Plain, saved.value.clone()),
+        Some(field) if field.is_counter => {
+            let count = parse_integer(saved.value.as_bytes()).unwrap_or_default();
+            (Kind::Base(field.name.clone(), count), Value::default())
+        }
+        Some(_) if saved.is_key_ttl() => {
+            let lifetime = KeyTtl { since: written_at, until: saved.expires_at.unwrap_or(KeyTtl::NEVER) };
+            return (None, VersionExtras { kind: Kind::KeyTtl(lifetime, Box::default()), ..VersionExtras::default() });
+        }
+        Some(field) => (Kind::Field(field.name.clone()), saved.value.clone()),
+    };
+    (Some(value), VersionExtras { kind, expires_at: saved.expires_at, ..VersionExtras::default() })
 }

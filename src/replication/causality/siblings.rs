@@ -5,10 +5,9 @@ use std::cmp::Reverse;
 use sloop_wire::message::Sibling;
 use sloop_wire::types::{Value, WallTime};
 
-use super::counter::Counter;
 use super::key_ttl::Expiries;
 use super::sums::Count;
-use super::{KeyTtl, Removals, Version, VersionSet, resets};
+use super::{KeyTtl, Kind, Removals, Version, VersionSet, old_counters};
 
 impl VersionSet {
     /// Returns what a get sees at `now`: the [visible](VersionSet::visible) values, and then the count of each counter.
@@ -35,12 +34,12 @@ impl VersionSet {
         }
         let removals = Removals::after_expiry(&self.versions, expiries.passed_by(now));
         counters.sort_by(|left, right| {
-            let order = |version: &Version| (version.sum().is_some(), version.written_at);
-            left.field().cmp(&right.field()).then_with(|| order(left).cmp(&order(right)))
+            let order = |version: &Version| (is_exact(version), version.written_at);
+            left.name().cmp(&right.name()).then_with(|| order(left).cmp(&order(right)))
         });
-        for versions in counters.chunk_by(resets::is_same_field) {
-            let (older, sums) = versions.split_at(versions.partition_point(|version| version.sum().is_none()));
-            let (older_count, mut latest) = older_count(older, expiries.passed_by(now));
+        for versions in counters.chunk_by(|left, right| left.name() == right.name()) {
+            let (older, sums) = versions.split_at(versions.partition_point(|version| !is_exact(version)));
+            let (older_count, mut latest) = old_counters::count(older, expiries.passed_by(now));
             // The counter exists until the last of its parts expires.
             let mut expires_at = latest.map_or(Some(now), |version| expiries.of_version(version));
             let latest_older = latest;
@@ -66,12 +65,6 @@ impl VersionSet {
 }
 
 impl Version {
-    /// Returns whether the version is a part of a counter that clients can name.
-    #[inline]
-    pub(super) fn is_counter(&self) -> bool {
-        self.field().is_some_and(|field| field.is_counter && !field.name.is_empty())
-    }
-
     /// Returns the value as clients get it. For a counter, that is what this version adds to the count, in decimal.
     pub fn client_value(&self, removals: &Removals) -> Option<Value> {
         let value = self.value.as_ref()?;
@@ -80,12 +73,17 @@ impl Version {
         }
         let mut count = Count::default();
         count.add(self, removals);
-        Some(count.to_decimal(Counter::of(self.entries()).count()))
+        Some(count.to_decimal(old_counters::count_of(self)))
     }
 }
 
+/// Returns whether a part of a counter is from cluster version 5 or later.
+fn is_exact(version: &Version) -> bool {
+    matches!(version.kind(), Kind::Sum(..) | Kind::Base(..))
+}
+
 fn sibling(version: &Version, value: Value, expires_at: Option<WallTime>) -> Sibling {
-    Sibling { dot: version.dot, field: version.field().cloned(), value, written_at: version.written_at, expires_at }
+    Sibling { dot: version.dot, field: version.field(), value, written_at: version.written_at, expires_at }
 }
 
 /// Returns the count that the `parts` of a counter have until each of their expiry times, from the last to the first.
@@ -108,21 +106,4 @@ fn count_steps<'a>(
         steps.push(sibling(version, count.to_decimal(older), end));
     }
     steps
-}
-
-/// Returns the count of a counter's versions from before cluster version 5, and the latest of them if a get shows it.
-fn older_count<'a>(versions: &'a [&'a Version], expired_at: WallTime) -> (i64, Option<&'a Version>) {
-    let (expired, live) = resets::split_at_expiry(versions, expired_at);
-    if !resets::is_visible(live) {
-        return (0, None);
-    }
-    // The expiry is a reset, which the next patch will store.
-    let mut counter = resets::merge(expired);
-    if resets::is_visible(expired) {
-        counter.set_count(expired_at, 0);
-    }
-    for entries in live.iter().filter_map(|version| version.entries()) {
-        counter.merge(entries);
-    }
-    (counter.count(), live.last().copied())
 }

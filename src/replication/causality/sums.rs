@@ -10,13 +10,12 @@
 use bytes::Bytes;
 use sloop_wire::types::{ActorId, Dot, Value, WallTime};
 
-use super::{Marker, Removals, Version};
+use super::{Kind, Removals, Version};
 
 /// The adds of one actor to one counter. The version that has it has an empty value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Sum {
-    /// The counter of the dot of the first add, which identifies the sum among those of its actor. It is
-    /// [`Sum::BASE`] for a count that a restore has set.
+    /// The counter of the dot of the first add, which identifies the sum among those of its actor.
     pub start: u64,
     /// The timestamp of the first add.
     pub started_at: WallTime,
@@ -44,14 +43,8 @@ pub(crate) type SumId = (ActorId, u64);
 #[derive(Debug, Default)]
 pub(super) struct Count {
     added: Option<i128>,
-    /// The latest base, by timestamp and dot.
-    base: Option<(WallTime, Dot, i128)>,
-}
-
-impl Sum {
-    /// The start of a *base*, which is never extended and needs no floor. Of concurrent bases only the latest counts,
-    /// so a restore can be repeated through any coordinator. A count that expires in steps has a base for each.
-    pub const BASE: u64 = 0;
+    /// The latest [base](Kind::Base), by timestamp and dot.
+    base: Option<(WallTime, Dot, i64)>,
 }
 
 impl CounterFloor {
@@ -61,15 +54,18 @@ impl CounterFloor {
 }
 
 impl Count {
-    /// Counts a version, if it has a sum.
+    /// Counts a version, if it is a sum or a base.
     pub(super) fn add(&mut self, version: &Version, removals: &Removals) {
-        let Some(sum) = version.sum() else { return };
-        if sum.start == Sum::BASE {
-            self.base = self.base.max(Some((version.written_at, version.dot, sum.total)));
-            return;
+        match version.kind() {
+            Kind::Sum(_, sum) => self.add_sum(version.dot, sum, removals),
+            Kind::Base(_, count) => self.base = self.base.max(Some((version.written_at, version.dot, *count))),
+            _ => {}
         }
-        let removed = match removals.floor_of((version.dot.actor, sum.start)) {
-            Some(floor) if floor.through < version.dot.counter => floor.total,
+    }
+
+    fn add_sum(&mut self, dot: Dot, sum: &Sum, removals: &Removals) {
+        let removed = match removals.floor_of((dot.actor, sum.start)) {
+            Some(floor) if floor.through < dot.counter => floor.total,
             Some(_) => sum.total,
             None => 0,
         };
@@ -88,8 +84,8 @@ impl Count {
 
     /// Returns the count, given what the counter's versions from before cluster version 5 add up to.
     fn total(&self, older: i64) -> i128 {
-        let base = self.base.map_or(0, |(.., total)| total);
-        self.added.unwrap_or(0).wrapping_add(base).wrapping_add(older.into())
+        let base = self.base.map_or(0, |(.., count)| count);
+        self.added.unwrap_or(0).wrapping_add(base.into()).wrapping_add(older.into())
     }
 
     /// Returns the count as clients get it, in decimal. It saturates if concurrent adds have overflowed together.
@@ -101,16 +97,10 @@ impl Count {
 }
 
 impl Version {
-    /// Returns the sum, if the version belongs to a counter of cluster version 5 or later.
-    #[inline]
-    pub fn sum(&self) -> Option<&Sum> {
-        if let Marker::Sum(sum) = self.marker()? { Some(sum) } else { None }
-    }
-
     /// Returns the floor that takes the place of this version when it is removed.
     #[inline]
     pub fn floor(&self) -> Option<CounterFloor> {
-        let &Sum { start, total, .. } = self.sum().filter(|sum| sum.start != Sum::BASE)?;
-        Some(CounterFloor { actor: self.dot.actor, start, through: self.dot.counter, total })
+        let Kind::Sum(_, sum) = self.kind() else { return None };
+        Some(CounterFloor { actor: self.dot.actor, start: sum.start, through: self.dot.counter, total: sum.total })
     }
 }

@@ -1,10 +1,10 @@
 //! One version of a key.
 
-use sloop_wire::message::{Expiry, Field, WriteMode, write_digest};
+use sloop_wire::message::{Expiry, WriteMode, write_digest};
 use sloop_wire::types::{Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
-use super::{CounterFloor, KeyTtl, Register, Removals, Sum};
+use super::Kind;
 
 /// A value or tombstone created by one write. A dot always identifies the same version.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,26 +36,8 @@ pub struct VersionExtras {
     pub replicas_read: u8,
     /// The operations that this version replaced, either through the writer's context or at its coordinator.
     pub replaced: SmallVec<OperationHash, 1>,
-    /// For the version of a linearizable key: its Paxos state.
-    pub register: Option<Box<Register>>,
-    /// The field whose value this is. Such a version has no operation.
-    pub field: Option<Field>,
-    /// The payload of a field's tombstone, or of a sum.
-    pub marker: Option<Box<Marker>>,
-}
-
-/// What a version records about the fields of its key. Unlike a value, it is part of the key's
-/// [head](super::VersionSet::head), so listings and garbage collection see it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Marker {
-    /// The entries of a counter from before cluster version 5, with an offset that cancels them.
-    RemovedCounter(Value),
-    /// The key's TTL, and the floors that its end leaves, sorted. The name of its field is empty.
-    KeyTtl(KeyTtl, Vec<CounterFloor>),
-    /// One actor's part of a counter.
-    Sum(Sum),
-    /// What the key remembers of its removes. Its field is a counter with an empty name.
-    Removals(Removals),
+    /// What the version is. A part of the key's fields has no operation.
+    pub kind: Kind,
 }
 
 /// The idempotency key of a write: the client's operation id, and a digest that distinguishes a retry from a different
@@ -75,6 +57,12 @@ pub struct Operation {
 pub struct OperationHash(pub u64);
 
 impl Version {
+    /// Creates a part of a key's fields, which has yet to get its dot and logical time.
+    pub(super) fn draft(kind: Kind, value: Option<Value>, written_at: WallTime) -> Version {
+        let extras = Some(Box::new(VersionExtras { kind, ..VersionExtras::default() }));
+        Version { dot: Dot::NONE, value, written_at, logical_time: 0, extras }
+    }
+
     /// Returns whether the version is a tombstone, which has no value.
     pub fn is_tombstone(&self) -> bool {
         self.value.is_none()
@@ -93,17 +81,6 @@ impl Version {
     /// Returns the operation of the write, if the client gave it an id.
     pub fn operation(&self) -> Option<&Operation> {
         self.extras.as_ref()?.operation.as_ref()
-    }
-
-    /// Returns the field that the version belongs to, if any.
-    pub fn field(&self) -> Option<&Field> {
-        self.extras.as_ref()?.field.as_ref()
-    }
-
-    /// Returns [`VersionExtras::marker`].
-    #[inline]
-    pub fn marker(&self) -> Option<&Marker> {
-        self.extras.as_ref()?.marker.as_deref()
     }
 
     /// Returns whether a retry created the version.
@@ -132,21 +109,7 @@ impl Version {
         let value = self.value.as_ref().map_or(0, Value::len);
         let Some(extras) = &self.extras else { return FIXED + value };
         let operation = extras.operation.as_ref().map_or(0, |operation| operation.id.as_bytes().len() + 8);
-        let register = extras.register.as_deref().map_or(0, Register::bytes);
-        let marker = extras.marker.as_deref().map_or(0, Marker::bytes);
-        let field = extras.field.as_ref().map_or(0, |field| field.name.len() + marker);
-        FIXED + field + value + operation + 8 * extras.replaced.len() + register
-    }
-}
-
-impl Marker {
-    fn bytes(&self) -> usize {
-        match self {
-            Marker::RemovedCounter(entries) => entries.len(),
-            Marker::KeyTtl(lifetime, floors) => size_of_val(lifetime) + size_of_val(&**floors),
-            Marker::Sum(sum) => size_of_val(sum),
-            Marker::Removals(removals) => removals.bytes(),
-        }
+        FIXED + value + operation + 8 * extras.replaced.len() + extras.kind.bytes()
     }
 }
 
@@ -154,15 +117,13 @@ impl VersionExtras {
     /// Boxes the attributes, or returns `None` if all are empty.
     #[inline(always)]
     pub fn boxed(self) -> Option<Box<VersionExtras>> {
-        let VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register, field, marker } = &self;
-        let is_used = field.is_some()
+        let VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, kind } = &self;
+        let is_used = !matches!(kind, Kind::Plain)
             || operation.is_some()
-            || register.is_some()
             || expires_at.is_some()
             || *is_retry
             || *replicas_read > 0
-            || !replaced.is_empty()
-            || marker.is_some();
+            || !replaced.is_empty();
         is_used.then(|| Box::new(self))
     }
 }

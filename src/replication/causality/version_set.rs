@@ -167,7 +167,7 @@ impl VersionSet {
     /// Encodes [`VersionSet::context`] as a context token, truncating a history that is too long.
     pub fn context_token(&self, context_key: ContextKey, key: &Key) -> Bytes {
         let history = fit_in_token(&self.history, self.versions.iter().map(|version| version.dot));
-        if self.versions.iter().any(|version| version.marker().is_some()) {
+        if self.versions.iter().any(Version::is_marker) {
             let mut context = self.context();
             if let Cow::Owned(truncated) = history {
                 context.history = truncated;
@@ -352,12 +352,12 @@ impl VersionSet {
         result
     }
 
-    /// Returns a copy without values in which all fields are replaced, or `None` if no field has a
-    /// [marker](super::Marker).
+    /// Returns a copy without values in which all fields are replaced, or `None` if there is no
+    /// [marker](Version::is_marker).
     pub(crate) fn without_marked_fields(&self) -> Option<VersionSet> {
-        self.versions.iter().find_map(Version::marker)?;
+        self.versions.iter().find(|version| version.is_marker())?;
         let mut result = self.without_values();
-        result.versions.retain(|version| version.field().is_none());
+        result.versions.retain(|version| !version.is_of_fields());
         Some(result)
     }
 

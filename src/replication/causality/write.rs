@@ -150,7 +150,7 @@ impl VersionSet {
 
     /// Returns the versions that belong to no field.
     fn unnamed_versions(&self) -> impl Iterator<Item = &Version> {
-        self.versions.iter().filter(|version| version.field().is_none())
+        self.versions.iter().filter(|version| !version.is_of_fields())
     }
 
     /// Checks the per-key limits after a put. If merges have exceeded a limit, the put must bring the key back below

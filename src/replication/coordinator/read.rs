@@ -705,7 +705,7 @@ fn list_versions(state: &ShardState, key: &Key, versions: &VersionSet) -> Versio
     let infos = versions.as_slice().iter().filter(|version| version.removals().is_none()).map(|version| VersionInfo {
         dot: version.dot,
         node: state.view.actor_name(version.dot.actor),
-        field: version.field().cloned(),
+        field: version.field(),
         value: version.client_value(&removals),
         written_at: version.written_at,
         expires_at: version

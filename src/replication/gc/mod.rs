@@ -67,9 +67,10 @@
 //! two become siblings, which readers do not notice. Actor ids stay valid too: any earlier dot that a new version
 //! claims to have seen belongs to a version that was indeed seen and deleted.
 //!
-//! That is not enough for a key with [markers](crate::causality::Marker), whose other versions are dead only because of
-//! them. The new version would replace just the markers of its own actor, and revive the rest. All replicas therefore
-//! replace the fields of such a key in `Hide`, which is repeated until that is durable, before any of them purges it.
+//! That is not enough for a key with [markers](crate::causality::Version::is_marker), whose other versions are dead
+//! only because of them. The new version would replace just the markers of its own actor, and revive the rest. All
+//! replicas therefore replace the fields of such a key in `Hide`, which is repeated until that is durable, before any
+//! of them purges it.
 //!
 //! # Why a deleted or expired register need not be chosen
 //! Repair also spreads proposals that have failed, so a register that all replicas hold may still have a *rival*: a

@@ -23,7 +23,8 @@ use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Key, LengthError, NodeI
 
 use crate::causality::{Ballot, Register};
 use crate::causality::{
-    CausalHistory, DotRange, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras, VersionSet,
+    CausalHistory, DotRange, Kind, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras,
+    VersionSet,
 };
 use crate::codec::peer::PeerEnvelope;
 use crate::io::SenderState;
@@ -107,7 +108,12 @@ prop_compose! {
         field in field(),
     ) -> VersionExtras {
         let replaced = replaced.into();
-        VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register: None, field, marker: None }
+        let kind = match field {
+            None => Kind::Plain,
+            Some(field) if field.is_counter => Kind::OldCounter(field.name),
+            Some(field) => Kind::Field(field.name),
+        };
+        VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, kind }
     }
 }
 

@@ -57,7 +57,7 @@ impl Invariant for CatchUp {
                 for version in incoming.as_slice() {
                     if let Entry::Vacant(created_at) = self.created_at.entry(version.dot) {
                         created_at.insert(now);
-                        if version.value.is_some() && version.expires_at().is_none() && version.field().is_none() {
+                        if version.value.is_some() && version.expires_at().is_none() && !version.is_of_fields() {
                             lasting.insert(version.dot);
                         }
                     }

@@ -145,7 +145,7 @@ pub(super) fn expiry_with_key(versions: &VersionSet, version: &Version) -> Optio
     let lifetimes = || stored().chain(removed.clone());
     let is_extended = |end: &WallTime| lifetimes().any(|other| other.since < *end && *end < other.until);
     let ends = lifetimes().map(|lifetime| lifetime.until).filter(|end| *end != KeyTtl::NEVER && !is_extended(end));
-    ends.filter(|end| version.field().is_some() && version.written_at < *end).min()
+    ends.filter(|end| version.is_of_fields() && version.written_at < *end).min()
 }
 
 fn has_long_expired(model: &Model, node: NodeIndex, version: &Version) -> bool {

@@ -63,7 +63,7 @@ impl Invariant for Fields {
 impl Fields {
     /// Recognizes `Hide`, which drops all fields and values without a write.
     fn record_collected(&mut self, key: &Key, before: &VersionSet, after: &VersionSet) {
-        let is_bare = |version: &Version| version.field().is_none() && version.value.is_none();
+        let is_bare = |version: &Version| !version.is_of_fields() && version.value.is_none();
         if after.as_slice().iter().all(is_bare) && after.history() == before.history() {
             let dropped = before.as_slice().iter().filter(|version| version.removals().is_some());
             self.collected.extend(dropped.map(|version| (key.clone(), version.dot)));
@@ -148,7 +148,7 @@ fn check_survivors(node: NodeIndex, key: &Key, before: &VersionSet, after: &Vers
 /// Checks that a patch keeps no value that had expired when it was written. A renewal would bring such a field back.
 fn check_expired(node: NodeIndex, key: &Key, before: &VersionSet, after: &VersionSet) -> CheckResult {
     let needs_patch =
-        |version: &Version| version.key_ttl().is_some() || (version.field().is_some() && !version.is_tombstone());
+        |version: &Version| version.key_ttl().is_some() || (version.is_of_fields() && !version.is_tombstone());
     let now = match created(before, after).next_back() {
         Some(receipt) if created(before, after).any(needs_patch) => receipt.written_at,
         _ => return Ok(()),

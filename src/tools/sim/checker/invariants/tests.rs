@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_replication::causality::{KeyTtl, Marker, Removals, Sum, Version, VersionExtras, VersionSet};
+use sloop_replication::causality::{KeyTtl, Kind, Removals, Sum, Version, VersionExtras, VersionSet};
 use sloop_replication::io::Mutation;
 use sloop_replication::merkle::LeafDelta;
 use sloop_replication::ring::ClusterClock;
-use sloop_wire::message::{Field, QuorumReport, Reply, ServerError, WriteMode, WriteResult};
+use sloop_wire::message::{QuorumReport, Reply, ServerError, WriteMode, WriteResult};
 use sloop_wire::types::WallTime;
 
 use super::fixture::{Fixture, append, append_merge, dot, found, get, key, put, version, version_set, written};
@@ -119,14 +119,13 @@ fn may_write(before: &[&Version], after: &[&Version]) -> bool {
 
 #[test]
 fn patch_must_remove_expired_fields() {
-    let field = |counter, name: &str, value, marker: Option<Marker>| {
-        let field = Some(Field { name: name.into(), is_counter: name == "n" });
-        let extras = VersionExtras { field, marker: marker.map(Box::new), ..VersionExtras::default() };
+    let field = |counter, value, kind| {
+        let extras = VersionExtras { kind, ..VersionExtras::default() };
         Version { extras: extras.boxed(), ..version(dot(1, counter), value) }
     };
     let receipt = |time| Version { written_at: WallTime(time), ..version(dot(1, 9), None) };
-    let lifetime = field(3, "", None, Some(Marker::KeyTtl(KeyTtl { since: WallTime(0), until: WallTime(50) }, vec![])));
-    let (old, new) = (field(4, "a", Some("v"), None), field(5, "b", Some("v"), None));
+    let lifetime = field(3, None, Kind::KeyTtl(KeyTtl { since: WallTime(0), until: WallTime(50) }, Box::default()));
+    let (old, new) = (field(4, Some("v"), Kind::Field("a".into())), field(5, Some("v"), Kind::Field("b".into())));
     assert_eq!(
         [49, 50].map(|time| may_write(&[&lifetime, &old], &[&lifetime, &old, &new, &receipt(time)])),
         [true, false]
@@ -135,14 +134,14 @@ fn patch_must_remove_expired_fields() {
 
 #[test]
 fn sum_must_not_outlive_its_floor() {
-    let marked = |dot, value, marker| {
-        let field = Some(Field { name: "n".into(), is_counter: true });
-        let extras = VersionExtras { field, marker: Some(Box::new(marker)), ..VersionExtras::default() };
+    let marked = |dot, value, kind| {
+        let extras = VersionExtras { kind, ..VersionExtras::default() };
         Version { extras: extras.boxed(), ..version(dot, value) }
     };
-    let sum =
-        |counter| marked(dot(1, counter), Some(""), Marker::Sum(Sum { start: 1, started_at: WallTime(0), total: 3 }));
-    let removals = marked(dot(2, 1), None, Marker::Removals(Removals::new(Vec::from_iter(sum(1).floor()), vec![])));
+    let kind = Kind::Sum("n".into(), Box::new(Sum { start: 1, started_at: WallTime(0), total: 3 }));
+    let sum = |counter| marked(dot(1, counter), Some(""), kind.clone());
+    let removals =
+        marked(dot(2, 1), None, Kind::Removals(Box::new(Removals::new(Vec::from_iter(sum(1).floor()), vec![]))));
     let (mut fixture, mut fields) = (Fixture::new(3), fields::Fields::default());
     fixture.store(0, &version_set(&[(1, 1)], &[&sum(1)]));
     let removed = version_set(&[(1, 1), (2, 1)], &[&removals]);

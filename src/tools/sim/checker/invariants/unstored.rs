@@ -43,7 +43,7 @@ impl Invariant for Unstored {
             }
             Observation::Appended { node, append, view, is_new: true } => {
                 let Mutation::Merge { incoming, .. } = &append.mutation else { return Ok(()) };
-                let newest = incoming.as_slice().iter().filter(|version| version.field().is_none());
+                let newest = incoming.as_slice().iter().filter(|version| !version.is_of_fields());
                 for value in newest.filter_map(|version| version.value.as_ref()) {
                     let attempts = self.0.entry(value.clone()).or_default();
                     // An attempt whose client has given up may be the one that is stored.

@@ -1,14 +1,11 @@
-//! The value of a counter before cluster version 5, which has an entry for each actor that has added to it. Converting
-//! it would race with removes, so it stays until it is removed, and its count is added to that of the
-//! [sums](super::sums).
+//! The value of an old counter, which has an entry for each actor that has added to it.
 //!
 //! ```text
 //! counter = 4 u8, entries in order (actor u64, start u64, clock u64, sum i64)
 //!         | entries in order (actor u64, clock u64, sum i64), if every start is 0
 //! ```
-//! Only its actor changes an entry, so copies merge by taking the entry with the higher clock, like Cassandra's counter
-//! shards (CASSANDRA-6504). An actor that finds no entry of its own may have had one that was collected, and of which
-//! another replica still has a copy. It therefore starts a new entry, which cannot hide the old one.
+//! Only its actor has changed an entry, so copies merge by taking the entry with the higher clock, like Cassandra's
+//! counter shards (CASSANDRA-6504). An actor has several entries if it has added to a key that was collected.
 //!
 //! A *reset* keeps all sums, and cancels them with an offset, of which the latest wins. The adds that it has not seen
 //! then count, even if their coordinator had copied the older sums.
@@ -90,10 +87,6 @@ impl Counter {
     /// Returns the time of the latest reset, or 0 if there was none.
     pub(super) fn reset_at(&self) -> WallTime {
         WallTime(self.0.iter().find(|(id, _)| *id == OFFSET).map_or(0, |(_, offset)| offset.clock))
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
     }
 
     pub(super) fn count(&self) -> i64 {

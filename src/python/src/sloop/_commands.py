@@ -144,7 +144,8 @@ def patch(
         set: The new values of fields.
         remove: The fields and counters to remove. A concurrent set or add wins.
         add: The amounts to add to counters, which are 64-bit integers. An acknowledged add counts exactly once, and
-            one with an unknown outcome at most once.
+            one with an unknown outcome at most once. On an ordinary key, an add fails if its name is that of a field
+            and of no counter.
         ttl: The time to live of the key, whose fields and counters all expire together, or `math.inf` to clear it. On
             its own, it renews the key. A patch without `ttl` or `expires_at` leaves the expiry alone.
     """

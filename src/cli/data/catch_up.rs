@@ -31,10 +31,15 @@ impl CatchUp {
     /// Returns whether the feed has caught up with this page.
     ///
     /// # Errors
-    /// If it has waited for some nodes for [`MAX_OUTAGE`] without any progress.
+    /// If it has waited for some nodes for [`MAX_OUTAGE`] without any progress, or the cluster gives no proofs.
     pub(super) fn is_done(&mut self, page: &ChangePage) -> Result<bool, CliError> {
         if page.is_proven {
             return Ok(true);
+        }
+        if page.is_caught_up {
+            return Err(CliError::failure(
+                "the cluster cannot prove that no write is missing: finish its upgrade first",
+            ));
         }
         if !page.waiting_for.is_empty() {
             self.wait_for(&sorted_list(page.waiting_for.clone()), page.progress, Instant::now())?;

@@ -13,7 +13,6 @@ use super::key_ttl::Expiries;
 use super::sized_versions::SizedVersions;
 use super::{CausalHistory, Context, ContextKey, DotRange, Operation, OperationHash, Removals, Version};
 use crate::causality::digest::Digest;
-use crate::ids::ClusterVersion;
 use crate::limits::MIN_LARGE_SET_BYTES;
 
 /// The versions of a key that no write has replaced, and the history of all dots seen so far. The delta of a write has
@@ -166,15 +165,12 @@ impl VersionSet {
     }
 
     /// Encodes [`VersionSet::context`] as a context token, truncating a history that is too long.
-    pub fn context_token(&self, context_key: ContextKey, key: &Key, version: ClusterVersion) -> Bytes {
+    pub fn context_token(&self, context_key: ContextKey, key: &Key) -> Bytes {
         let history = fit_in_token(&self.history, self.versions.iter().map(|version| version.dot));
-        if self.versions.iter().any(|version| version.marker().is_some()) {
+        if self.versions.iter().any(Version::is_marker) {
             let mut context = self.context();
             if let Cow::Owned(truncated) = history {
                 context.history = truncated;
-            }
-            if let Some(removals) = context.removals.as_mut().filter(|_| version < ClusterVersion::FIFTH) {
-                removals.ttls.clear();
             }
             return context.encode(context_key, key);
         }
@@ -356,12 +352,12 @@ impl VersionSet {
         result
     }
 
-    /// Returns a copy without values in which all fields are replaced, or `None` if no field has a
-    /// [marker](super::Marker).
+    /// Returns a copy without values in which all fields are replaced, or `None` if there is no
+    /// [marker](Version::is_marker).
     pub(crate) fn without_marked_fields(&self) -> Option<VersionSet> {
-        self.versions.iter().find_map(Version::marker)?;
+        self.versions.iter().find(|version| version.is_marker())?;
         let mut result = self.without_values();
-        result.versions.retain(|version| version.field().is_none());
+        result.versions.retain(|version| !version.is_of_fields());
         Some(result)
     }
 

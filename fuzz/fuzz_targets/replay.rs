@@ -5,6 +5,7 @@
 //! checksums, which random corruption alone would never produce.
 
 #![cfg_attr(fuzzing, no_main)]
+#![expect(clippy::manual_is_multiple_of, reason = "this file is older than the check")]
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

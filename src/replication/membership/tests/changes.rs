@@ -157,10 +157,10 @@ fn leaving_node_hands_off_a_late_write() {
         let mut world = cluster(seed, 4);
         let progress = |world: &World| world.cluster_state(3).members.get(world.id(0)).unwrap().progress;
         let state = |world: &World| world.cluster_state(3).members.get(world.id(3)).unwrap().state;
-        world.nodes[1].stuck_at = Some(ChangeStep::Read);
+        world.nodes[1].stuck_at = Some(ChangeStep::Gather);
         world.command(1, AdminCommand::Leave(world.id(3))).unwrap();
         world.command(1, AdminCommand::Commit).unwrap();
-        world.until("n0 reads from the new layout", 10, |world| progress(world).completed == CompletedStep::Read);
+        world.until("n0 has gathered", 10, |world| progress(world).completed == CompletedStep::Gather);
 
         // The change finishes without n0, which therefore still writes to both layouts.
         world.isolated.insert(0);

@@ -42,7 +42,7 @@ pub enum Command {
     Info,
     /// Run one request for each key.
     MultiKey(Requests, Gather),
-    /// List some of the keys that match, and reply with [`put_scan`].
+    /// List some of the keys that match, and reply with them and the next cursor.
     Scan {
         /// Where the previous call stopped, or 0 to start.
         cursor: u64,
@@ -53,7 +53,7 @@ pub enum Command {
         /// The type that their values must have.
         value_type: Option<ValueType>,
     },
-    /// List all keys that match, and reply with [`put_keys`](crate::put_keys).
+    /// List all keys that match, and reply with them.
     ListKeys(Pattern),
     /// Count the keys that match.
     DbSize(Pattern),

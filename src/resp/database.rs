@@ -102,7 +102,7 @@ pub(crate) fn too_long(what: &str, bytes: usize, max: usize) -> Error {
 }
 
 /// Appends an array of keys that were listed for a [`Pattern`], without the prefix of their database.
-pub fn put_keys(out: &mut BytesMut, keys: &[Key]) {
+pub(crate) fn put_keys(out: &mut BytesMut, keys: &[Key]) {
     put_array(out, keys.len());
     for key in keys {
         put_bulk(out, key.as_bytes().splitn(2, |byte| *byte == b'/').last().unwrap_or_default());
@@ -110,7 +110,7 @@ pub fn put_keys(out: &mut BytesMut, keys: &[Key]) {
 }
 
 /// Appends the reply to SCAN. The cursor 0 ends the iteration.
-pub fn put_scan(out: &mut BytesMut, cursor: u64, keys: &[Key]) {
+pub(crate) fn put_scan(out: &mut BytesMut, cursor: u64, keys: &[Key]) {
     put_array(out, 2);
     put_bulk(out, itoa::Buffer::new().format(cursor));
     put_keys(out, keys);

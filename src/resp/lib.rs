@@ -4,7 +4,8 @@
 //! A command passes through four steps: [`Parser`] finds its [`Args`] in the input, [`CommandId`] looks up its name,
 //! [`Client::command`] translates it into sloop requests, and [`Format`] or [`Gather`] encodes their results.
 //! A write that depends on the type or the contents of its value becomes a program, which the key's proposer passes to
-//! a [`ProgramRunner`].
+//! a [`ProgramRunner`]. A [`Session`] takes the commands of one connection through these steps, and implements
+//! transactions and the commands that need several requests.
 //!
 //! Arguments, replies and error messages are those of Redis 7.2, including the order in which errors are detected.
 //! `docs/redis.md` lists the commands and the differences.
@@ -32,6 +33,7 @@ mod lua;
 mod scripts;
 mod program;
 mod client;
+mod session;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
@@ -43,14 +45,15 @@ pub use catalog::redis_commands;
 pub use client::{Client, Command, Credentials, ServerStats, credentials};
 pub use contents::Contents;
 pub use cpu_share::Clocks;
-pub use database::{Database, Pattern, put_keys, put_scan};
+pub use database::{Database, Pattern};
 pub use error::Error;
 pub use format::{Format, Gather};
 pub use parser::{Args, MAX_UNAUTHENTICATED_BYTES, Parsed, Parser};
 pub use program::ProgramRunner;
 pub use query::Query;
-pub use reply::{OK, Protocol, QUEUED, put_array, put_integer, put_null_array};
+pub use reply::{OK, Protocol, put_array};
 pub use scripts::ScriptCache;
+pub use session::{Attempt, Context, Event, Host, MAX_HELD_BYTES, MAX_STEPS, Next, Session};
 pub use strings::Requests;
 pub use table::CommandId;
 pub use value::ValueType;

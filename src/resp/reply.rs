@@ -6,7 +6,7 @@ use bytes::BytesMut;
 pub const OK: &[u8] = b"+OK\r\n";
 
 /// The reply to a command between MULTI and EXEC.
-pub const QUEUED: &[u8] = b"+QUEUED\r\n";
+pub(crate) const QUEUED: &[u8] = b"+QUEUED\r\n";
 
 /// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,7 +25,7 @@ fn put_number(out: &mut BytesMut, marker: u8, number: impl itoa::Integer) {
 }
 
 /// Appends an integer.
-pub fn put_integer(out: &mut BytesMut, number: i64) {
+pub(crate) fn put_integer(out: &mut BytesMut, number: i64) {
     put_number(out, b':', number);
 }
 
@@ -76,7 +76,7 @@ pub(crate) fn put_bulk_or_null(out: &mut BytesMut, protocol: Protocol, bytes: Op
 }
 
 /// Appends the null that takes the place of an array.
-pub fn put_null_array(out: &mut BytesMut, protocol: Protocol) {
+pub(crate) fn put_null_array(out: &mut BytesMut, protocol: Protocol) {
     out.extend_from_slice(if protocol == Protocol::Resp2 { b"*-1\r\n" } else { b"_\r\n" });
 }
 

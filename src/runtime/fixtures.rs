@@ -19,10 +19,7 @@ use sloop_replication::shard::{Shard, ShardConfig};
 use sloop_store::{Engine, ShardDriver};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::Features;
-use sloop_wire::message::{
-    ClientRequest, ClientResponse, NodeInfo, Outcome, Put, QuorumReport, ReadResult, Reply, RequestOptions, Sibling,
-    WriteMode,
-};
+use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Put, RequestOptions, WriteMode};
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Key, NodeId, Value, WallTime};
 use sloop_wire::{CorrelationId, Frame, decode_response, encode_request, next_frame};
@@ -298,20 +295,6 @@ pub(super) fn pongs(ids: RangeInclusive<u64>) -> Vec<(u64, ClientResponse)> {
 pub(super) fn put(key: Key, value: impl Into<Bytes>) -> Put {
     let value = Value::new(value.into()).unwrap();
     Put { key, value, mode: WriteMode::Blind, operation: None, options: RequestOptions::default() }
-}
-
-/// Builds the outcome of a read that finds one value of `bytes` bytes.
-pub(super) fn found(bytes: usize) -> Outcome {
-    let siblings = vec![Sibling { value: Value::new(vec![0; bytes]).unwrap(), ..Sibling::default() }];
-    let quorum = QuorumReport::default();
-    Ok(Reply::Read(ReadResult {
-        siblings,
-        context: Bytes::new(),
-        quorum,
-        count_steps: Vec::new(),
-        fields_expire_at: None,
-        replica_names: vec![],
-    }))
 }
 
 /// Builds the versions of a key that has one value of `bytes` bytes.

@@ -172,6 +172,31 @@ pub fn outcome_bytes(outcome: &Outcome) -> usize {
     }
 }
 
+/// Returns the total size of the keys in a page of a listing, in bytes, or 0 for any other outcome.
+#[inline]
+pub fn key_bytes(outcome: &Outcome) -> usize {
+    match outcome {
+        Ok(Reply::Keys(Page { keys, .. }) | Reply::Changes(ChangedKeys { keys, .. })) => {
+            keys.iter().map(|key| key.as_bytes().len()).sum()
+        }
+        _ => 0,
+    }
+}
+
+/// Returns the total size of the values in an outcome, in bytes.
+pub fn value_bytes(outcome: &Outcome) -> usize {
+    match outcome {
+        Ok(Reply::Read(read)) => read.siblings.iter().map(Sibling::bytes).sum(),
+        Ok(Reply::Siblings(list)) => {
+            list.versions.iter().filter_map(|version| version.value.as_ref()).map(|value| value.len()).sum()
+        }
+        Ok(Reply::Group(outcomes)) => outcomes.iter().map(value_bytes).sum(),
+        Ok(Reply::Edit(edit)) => edit.previous.as_ref().map_or(0, |value| value.len()),
+        Ok(Reply::Keys(page)) => page.reads.iter().flat_map(|(_, read)| &read.siblings).map(Sibling::bytes).sum(),
+        Ok(Reply::Write(_) | Reply::Changes(_)) | Err(_) => 0,
+    }
+}
+
 #[inline(always)]
 fn read_bytes(read: &ReadResult) -> usize {
     let has_fields = read.has_fields();

@@ -375,7 +375,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use bytes::Bytes;
-    use sloop_wire::message::{Delete, Edit, Get, ListKeys, RequestOptions};
+    use sloop_wire::message::{Delete, Edit, Get, Group, ListKeys, RequestOptions};
     use sloop_wire::ring::Partition;
     use sloop_wire::types::Value;
 
@@ -448,6 +448,20 @@ mod tests {
         let changes = vec![(b"guess"[..].into(), sloop_wire::message::FieldChange::Remove)];
         let patch = sloop_wire::message::HashPatch { changes, clears_ttl: false, mode: WriteMode::Blind };
         assert!(reason(check(Change::Patch(Box::new(patch)), false)).contains("\"read\""));
+    }
+
+    #[test]
+    fn watch_needs_both_permissions_for_its_key() {
+        for (permissions, key, is_allowed) in [
+            ("read,write", "app:a", true),
+            ("read,write", "b", false),
+            ("read", "app:a", false),
+            ("write", "app:a", false),
+        ] {
+            let access = Access::new(grant("app", permissions, &["app:"]), Tenant::SOLE, Counter::noop());
+            let watch = Request::Group(Group::new(Key::new(key).unwrap(), Vec::new(), Some(Watch::Start)));
+            assert_eq!(access.check(&watch).is_ok(), is_allowed, "{permissions} {key}");
+        }
     }
 
     #[test]

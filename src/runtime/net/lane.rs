@@ -2,9 +2,7 @@
 //! value on a slow network. Bulk data therefore has a connection of its own.
 
 use sloop_replication::peer::{PeerResponse, Traffic};
-use sloop_wire::response::outcome_bytes;
-
-use super::batch;
+use sloop_wire::response::{self, outcome_bytes};
 
 /// Maximum payload of a message on [`Lane::Requests`], in bytes. It takes 3 ms at 100 Mbit/s, and the receiver reads
 /// it without waiting for a memory reservation.
@@ -79,6 +77,6 @@ pub fn value_bytes(response: &PeerResponse) -> usize {
             versions.as_ref().map_or(0, |versions| versions.bytes())
         }
         PeerResponse::Replaced { versions: set, .. } => set.bytes(),
-        PeerResponse::Outcome(outcome) => batch::value_bytes(outcome),
+        PeerResponse::Outcome(outcome) => response::value_bytes(outcome),
     }
 }

@@ -10,12 +10,14 @@ use sloop_replication::ids::RequestId;
 use sloop_replication::io::Input;
 use sloop_replication::io::arrival::{Arrival, SentAt};
 use sloop_replication::io::tenant::Tenant;
+use sloop_resp::Attempt;
 use sloop_store::driver::is_load_sampled;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{
     ClientRequest, ClientResponse, NodeInfo, Outcome, Refusal, Reply, Request, ServerError, validate_batch,
 };
+use sloop_wire::response::{key_bytes, value_bytes};
 use sloop_wire::types::Instant;
 use slotmap::DefaultKey;
 
@@ -26,10 +28,9 @@ use super::{Phase, Worker};
 use crate::metrics::worker::{DeadlineClass, OperationKind};
 use crate::net::audit::log_bulk_delete;
 use crate::net::auth::Permission;
-use crate::net::batch;
 use crate::net::batch::Batch;
 use crate::net::inbound::{Connection, ReceivedRequest, RequestTag};
-use crate::net::redis::{Attempt, Context};
+use crate::net::redis::Context;
 
 /// Maximum size of the values that are still sent while the response memory is full. Clients that are behind on reading
 /// their responses get no values at all.
@@ -302,7 +303,7 @@ impl Worker {
 
     #[inline(always)]
     fn send_to_redis(&mut self, connection: &Rc<Connection>, position: u64, outcome: Outcome) {
-        let must_shed = self.must_shed(connection, batch::value_bytes(&outcome) + batch::key_bytes(&outcome));
+        let must_shed = self.must_shed(connection, value_bytes(&outcome) + key_bytes(&outcome));
         let bytes = connection.respond_to_redis(self.redis_context(), position, outcome, must_shed);
         self.on_buffered(connection, bytes);
     }
@@ -312,13 +313,11 @@ impl Worker {
         Context {
             now: self.now.instant,
             cluster_time: self.parts.driver.shard.view().clock.time_at(self.now),
-            version: self.parts.driver.shard.view().version,
             ring: self.parts.ring,
             metrics: &self.parts.metrics,
             memory_bytes: self.resident_memory.bytes(),
             is_throttled: false,
             is_congested: false,
-            access: None,
         }
     }
 
@@ -341,7 +340,7 @@ impl Worker {
     }
 
     fn send(&mut self, connection: &Rc<Connection>, tag: RequestTag, response: &ClientResponse) {
-        let bytes = if self.must_shed(connection, value_bytes(response)) {
+        let bytes = if self.must_shed(connection, response_bytes(response)) {
             connection.respond_to_client(tag, &without_values(response))
         } else {
             connection.respond_to_client(tag, response)
@@ -363,10 +362,10 @@ impl Worker {
     }
 }
 
-fn value_bytes(response: &ClientResponse) -> usize {
+fn response_bytes(response: &ClientResponse) -> usize {
     match response {
-        ClientResponse::Single(outcome) => batch::value_bytes(outcome) + batch::key_bytes(outcome),
-        ClientResponse::Batch(outcomes) => outcomes.iter().map(batch::value_bytes).sum(),
+        ClientResponse::Single(outcome) => value_bytes(outcome) + key_bytes(outcome),
+        ClientResponse::Batch(outcomes) => outcomes.iter().map(value_bytes).sum(),
         ClientResponse::Pong | ClientResponse::Info(_) | ClientResponse::Ring(_) => 0,
     }
 }

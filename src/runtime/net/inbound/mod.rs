@@ -224,7 +224,7 @@ impl Connection {
     pub fn reauthenticate(&self, authenticator: &Authenticator) -> Result<(), ServerError> {
         let token = match &self.protocol {
             Protocol::Binary(binary) => binary.token,
-            Protocol::Redis(session) => session.borrow_mut().set_authenticator(authenticator),
+            Protocol::Redis(redis) => redis.set_authenticator(authenticator),
             Protocol::Peer(peer) if authenticator.accepts_secret(peer.identity.secret) => return Ok(()),
             Protocol::Peer(_) => return Err(ServerError::Unauthorized),
         };
@@ -310,7 +310,7 @@ impl Connection {
     pub fn partial_frame_bytes(&self) -> Option<usize> {
         match &self.protocol {
             Protocol::Binary(_) | Protocol::Peer(_) => self.stream.partial_frame_bytes(),
-            Protocol::Redis(session) => session.borrow().partial_bytes(),
+            Protocol::Redis(redis) => redis.session.borrow().partial_bytes(),
         }
     }
 
@@ -382,8 +382,8 @@ impl Connection {
                 self.finish_kept_reservation(tag);
             }
         }
-        if let Protocol::Redis(session) = &self.protocol {
-            self.finish_reservation(session.borrow_mut().set_reservation(0));
+        if let Protocol::Redis(redis) = &self.protocol {
+            self.finish_reservation(redis.session.borrow_mut().set_reservation(0));
         }
     }
 

@@ -1,10 +1,10 @@
 //! The protocols of inbound connections: their state, their limits, and the requests that they yield.
 
-use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use sloop_replication::codec::peer::{MAX_PEER_FRAME_BYTES, PeerEnvelope, Probe};
+use sloop_resp::{Attempt, MAX_STEPS};
 use sloop_wire::frame::{CorrelationId, MAX_REQUEST_FRAME_BYTES};
 use sloop_wire::handshake::Features;
 use sloop_wire::message::{ClientRequest, ServerError};
@@ -13,14 +13,14 @@ use sloop_wire::types::{Instant, Key};
 use super::binary::{Binary, RequestTag};
 use super::peer::Peer;
 use super::{Caller, OVERLOADED_WRITE_TIMEOUT, PEER_STALL_TIMEOUT};
-use crate::net::redis::{Attempt, Session};
+use crate::net::redis::Redis;
 use crate::net::{MAX_CLIENT_REQUESTS, MAX_PEER_REQUESTS};
 
 /// The protocol that a connection speaks, with its state.
 #[derive(Debug)]
 pub enum Protocol {
     Binary(Binary),
-    Redis(Box<RefCell<Session>>),
+    Redis(Box<Redis>),
     Peer(Peer),
 }
 
@@ -46,7 +46,7 @@ const BINARY_LIMITS: Limits = Limits {
 };
 
 /// Many Redis libraries write a whole pipeline before they read, and would deadlock without read-ahead.
-const REDIS_LIMITS: Limits = Limits { read_ahead_bytes: MAX_REQUEST_FRAME_BYTES, ..BINARY_LIMITS };
+const REDIS_LIMITS: Limits = Limits { requests: MAX_STEPS, read_ahead_bytes: MAX_REQUEST_FRAME_BYTES, ..BINARY_LIMITS };
 
 /// Peers read promptly, but one connection carries the responses for all of their clients.
 const PEER_LIMITS: Limits = Limits {
@@ -97,7 +97,7 @@ impl Protocol {
     pub(super) fn new(caller: Caller, features: Features, connection_id: u64, address: SocketAddr) -> Protocol {
         match caller {
             Caller::Client(token) => Protocol::Binary(Binary::new(token, features)),
-            Caller::Redis(token) => Protocol::Redis(Box::new(Session::new(connection_id, address, token).into())),
+            Caller::Redis(token) => Protocol::Redis(Box::new(Redis::new(connection_id, address, token))),
             Caller::Peer(identity) => Protocol::Peer(Peer::new(identity)),
         }
     }
@@ -122,21 +122,21 @@ impl Protocol {
 
     /// Returns the bytes of decoded input that the protocol holds without a reservation.
     pub(super) fn queued_bytes(&self) -> usize {
-        if let Protocol::Redis(session) = self { session.borrow().queued_bytes() } else { 0 }
+        if let Protocol::Redis(redis) = self { redis.session.borrow().queued_bytes() } else { 0 }
     }
 
     /// Returns whether the protocol has no unfinished work of its own.
     pub(super) fn is_idle(&self) -> bool {
-        !matches!(self, Protocol::Redis(session) if !session.borrow().is_idle())
+        !matches!(self, Protocol::Redis(redis) if !redis.session.borrow().is_idle())
     }
 
     /// Returns whether the protocol will yield a request later, even if no more input arrives.
     pub fn has_waiting(&self) -> bool {
-        matches!(self, Protocol::Redis(session) if session.borrow().has_waiting())
+        matches!(self, Protocol::Redis(redis) if redis.session.borrow().has_waiting())
     }
 
     /// Frees unused memory. Returns true if that includes input that is charged to the tenant.
     pub fn sweep(&self, now: Instant) -> bool {
-        matches!(self, Protocol::Redis(session) if session.borrow_mut().sweep(now))
+        matches!(self, Protocol::Redis(redis) if redis.sweep(now))
     }
 }

@@ -244,14 +244,14 @@ impl Intake {
         match &connection.protocol {
             Protocol::Binary(binary) => binary.poll(connection, worker.instant()),
             Protocol::Peer(_) => connection.poll_peer(worker.instant()),
-            Protocol::Redis(session) => {
+            Protocol::Redis(redis) => {
                 if worker.phase != Phase::Serving {
                     // The client reconnects to another node, whereas it would pass an error on to its application.
                     connection.drain();
                 }
                 let is_congested = worker.is_congested(connection.tenant(), self.received.len());
                 let cx = Context { is_throttled, is_congested, ..worker.redis_context() };
-                let (polled, reply_bytes) = connection.poll_redis(session, cx);
+                let (polled, reply_bytes) = connection.poll_redis(redis, cx);
                 if reply_bytes > 0 {
                     worker.on_buffered(connection, reply_bytes);
                 }

@@ -1,66 +1,37 @@
 //! Tests of a session without a socket.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use metrics::{Counter, NoopRecorder};
-use sloop_replication::ids::ClusterVersion;
-use sloop_wire::message::{
-    EditResult, Outcome, Precondition, QuorumReport, ReadResult, Reply, Request, ServerError, Sibling, WriteResult,
-};
-use sloop_wire::types::{CoreId, Instant, WallTime};
+use sloop_wire::message::{EditResult, Outcome, Precondition, Reply, Request, ServerError, WriteResult};
 
+use super::fixtures::{START, context, found, read};
 use super::{Attempt, Context, MAX_HELD_BYTES, Next, Session};
-use crate::fixtures::{found, grant, redis_commands, ring};
-use crate::metrics::worker::WorkerMetrics;
-use crate::net::auth::{Authenticator, TokenHash};
-
-const START: Instant = Instant(0);
-
-fn authenticator() -> Authenticator {
-    Authenticator::new([grant("app", "read,write", &["=db0/app:"])], None, |_| Counter::noop())
-}
+use crate::reply::put_bulks;
 
 fn session() -> Session {
-    let mut session = Session::new(1, ([127, 0, 0, 1], 1).into(), TokenHash::of(b"app"));
-    session.set_authenticator(&authenticator());
-    session
-}
-
-fn context(metrics: &WorkerMetrics) -> Context<'_> {
-    Context {
-        is_congested: false,
-        memory_bytes: 0,
-        now: START,
-        cluster_time: WallTime(1),
-        version: ClusterVersion::LATEST,
-        ring: ring(),
-        metrics,
-        is_throttled: false,
-        access: None,
-    }
+    Session::new(1)
 }
 
 /// Completes the only request that can start, and returns it with the replies.
 fn complete(session: &mut Session, outcome: Outcome) -> (Request, String) {
-    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
     let Attempt { position, request, .. } = session.start(START, 0).unwrap();
     let mut out = BytesMut::new();
-    session.on_outcome(context(&metrics), &mut out, position, outcome, false);
+    session.on_outcome(context(), &mut out, position, outcome, false);
     assert!(session.is_idle());
     (request, String::from_utf8(out.to_vec()).unwrap())
 }
 
 /// Advances the session as far as it goes without outcomes. Returns its replies, and why it has stopped.
 fn run(session: &mut Session, commands: &[&str], is_throttled: bool) -> (String, Next) {
-    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
-    let access = authenticator().authenticate(&TokenHash::of(b"app")).unwrap();
-    let cx = Context { is_throttled, access: Some(&*access), ..context(&metrics) };
-    let (mut input, mut out) = (redis_commands(commands), BytesMut::new());
+    let cx = Context { is_throttled, ..context() };
+    let (mut input, mut out) = (BytesMut::new(), BytesMut::new());
+    for command in commands {
+        put_bulks(&mut input, command.split(' '));
+    }
     loop {
         match session.advance(cx, &mut input, &mut out) {
-            Next::Continue | Next::Authenticated(_) => {}
+            Next::Continue => {}
             next => return (String::from_utf8(out.to_vec()).unwrap(), next),
         }
     }
@@ -78,19 +49,6 @@ fn large_multi_is_aborted_after_timeout() {
 }
 
 #[test]
-fn watch_needs_both_permissions_for_its_key() {
-    for (permissions, key, is_allowed) in
-        [("read,write", "app:a", true), ("read,write", "b", false), ("read", "app:a", false), ("write", "app:a", false)]
-    {
-        let authenticator = Authenticator::new([grant("app", permissions, &["=db0/app:"])], None, |_| Counter::noop());
-        let access = authenticator.authenticate(&TokenHash::of(b"app")).unwrap();
-        let mut session = session();
-        run(&mut session, &[&format!("WATCH {key}")], false);
-        assert_eq!(access.check(&session.start(START, 0).unwrap().request).is_ok(), is_allowed, "{permissions} {key}");
-    }
-}
-
-#[test]
 fn transaction_does_not_run_after_a_watch_without_a_majority() {
     let mut session = session();
     run(&mut session, &["WATCH app:a"], false);
@@ -102,7 +60,6 @@ fn transaction_does_not_run_after_a_watch_without_a_majority() {
 
 #[test]
 fn failure_of_a_watched_exec_is_neither_null_nor_an_array() {
-    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
     for (command, error, code) in [
         ("INCR app:a", ServerError::QuorumNotMet { needed: 2, got: 1 }, "-UNCERTAIN "),
         ("INCR app:a", ServerError::ResultLost, "-UNCERTAIN "),
@@ -114,7 +71,7 @@ fn failure_of_a_watched_exec_is_neither_null_nor_an_array() {
         complete(&mut session, edited());
         run(&mut session, &["MULTI", command, "EXEC"], false);
         let Attempt { position, .. } = session.start(START, 0).unwrap();
-        session.on_outcome(context(&metrics), &mut out, position, Err(error), false);
+        session.on_outcome(context(), &mut out, position, Err(error), false);
         assert!(out.starts_with(code.as_bytes()), "{command}: {out:?}");
         assert!(run(&mut session, &["PING"], false).0 == "+PONG\r\n" && session.is_idle());
     }
@@ -150,16 +107,7 @@ fn exec_sends_one_request_for_each_key() {
 fn reads_of_one_key_share_a_get() {
     let mut session = session();
     run(&mut session, &["MULTI", "TTL app:a", "MGET app:a app:a", "EXEC"], false);
-    let quorum = QuorumReport::default();
-    let absent = ReadResult {
-        siblings: vec![],
-        context: Bytes::new(),
-        quorum,
-        count_steps: Vec::new(),
-        fields_expire_at: None,
-        replica_names: vec![],
-    };
-    let (request, replies) = complete(&mut session, Ok(Reply::Read(absent)));
+    let (request, replies) = complete(&mut session, read(Vec::new()));
     assert!(matches!(request, Request::Get(_)));
     assert_eq!(replies, "*2\r\n:-2\r\n*2\r\n$-1\r\n$-1\r\n");
 }
@@ -210,21 +158,11 @@ fn exec_that_cannot_be_atomic_runs_nothing() {
 
 /// Runs commands that end in a RENAME, whose writes get these outcomes. Returns the replies.
 fn rename(commands: &[&str], writes: Vec<Outcome>) -> String {
-    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
-    let (siblings, quorum) = (vec![Sibling::default()], QuorumReport::default());
-    let found = Reply::Read(ReadResult {
-        siblings,
-        context: Bytes::new(),
-        quorum,
-        count_steps: Vec::new(),
-        fields_expire_at: None,
-        replica_names: vec![],
-    });
     let mut session = session();
     let (mut replies, _) = run(&mut session, commands, false);
-    for outcome in std::iter::once(Ok(found)).chain(writes) {
+    for outcome in std::iter::once(found(0)).chain(writes) {
         let Attempt { position, .. } = session.start(START, 0).unwrap();
-        session.on_outcome(context(&metrics), &mut BytesMut::new(), position, outcome, false);
+        session.on_outcome(context(), &mut BytesMut::new(), position, outcome, false);
         replies += &run(&mut session, &[], false).0;
     }
     assert!(session.is_idle(), "the RENAME continues with {:?}", session.start(START, 0));
@@ -269,7 +207,6 @@ fn waiting_commands_are_charged_and_throttled() {
 
 #[test]
 fn only_a_pipeline_without_other_writes_is_told_to_try_again() {
-    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
     let mut session = session();
     for (commands, expected) in [
         (&["INCR app:up", "GET app:down"][..], "-UNCERTAIN"),
@@ -285,7 +222,7 @@ fn only_a_pipeline_without_other_writes_is_told_to_try_again() {
         while let Some(Attempt { position, request, .. }) = session.start(START, 0) {
             let is_up = request.key().unwrap().as_bytes().ends_with(b"up");
             let outcome = if is_up { edited() } else { Err(ServerError::NoMajority { needed: 2, got: 1 }) };
-            session.on_outcome(context(&metrics), &mut out, position, outcome, false);
+            session.on_outcome(context(), &mut out, position, outcome, false);
         }
         let replies = String::from_utf8(out.to_vec()).unwrap();
         let mut errors: Vec<&str> = replies.split_whitespace().filter(|word| word.starts_with('-')).collect();
@@ -296,10 +233,9 @@ fn only_a_pipeline_without_other_writes_is_told_to_try_again() {
 
 /// Gives the next request an outcome. Returns its number of parts, and the replies.
 fn respond(session: &mut Session, outcome: Outcome) -> (usize, String) {
-    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
     let Attempt { position, request, .. } = session.start(START, 0).unwrap();
     let mut out = BytesMut::new();
-    session.on_outcome(context(&metrics), &mut out, position, outcome, false);
+    session.on_outcome(context(), &mut out, position, outcome, false);
     (request.parts().len(), String::from_utf8(out.to_vec()).unwrap())
 }
 
@@ -346,13 +282,12 @@ fn reads_share_a_get_while_there_is_memory() {
 
 /// Answers all `commands` with a value of `bytes`, the last one first. Returns the replies until the first reread.
 fn replies_in_reverse(commands: &[&str], bytes: usize) -> (Session, String) {
-    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
     let (mut session, mut out) = (session(), BytesMut::new());
     run(&mut session, commands, false);
     let attempts = Vec::from_iter(std::iter::from_fn(|| session.start(START, 0)));
     for Attempt { position, .. } in attempts.into_iter().rev() {
-        let outcome = session.keep_part(context(&metrics), position, found(bytes));
-        session.on_outcome(context(&metrics), &mut out, position, outcome, false);
+        let outcome = session.keep_part(context(), position, found(bytes));
+        session.on_outcome(context(), &mut out, position, outcome, false);
     }
     (session, String::from_utf8(out.to_vec()).unwrap())
 }
@@ -367,11 +302,10 @@ fn part_of_a_large_value_is_read_once() {
 
 #[test]
 fn large_part_out_of_turn_is_reread() {
-    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
     let (mut session, replies) = replies_in_reverse(&["EXISTS app:a", "GETRANGE app:b 1 -1"], 3_000_000);
     assert_eq!(replies, ":1\r\n");
     let (position, mut out) = (session.start(START + Duration::from_secs(1), 0).unwrap().position, BytesMut::new());
-    session.on_outcome(context(&metrics), &mut out, position, found(3), false);
+    session.on_outcome(context(), &mut out, position, found(3), false);
     assert_eq!(&out[..], b"$2\r\n\0\0\r\n");
 }
 
@@ -379,13 +313,4 @@ fn large_part_out_of_turn_is_reread() {
 fn reads_that_share_a_get_keep_its_value() {
     let (_, replies) = replies_in_reverse(&["EXISTS app:a", "STRLEN app:a"], 100_000);
     assert_eq!(replies, ":1\r\n:100000\r\n");
-}
-
-#[test]
-fn older_cluster_gets_no_pipelines() {
-    let metrics = WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(0));
-    let cx = Context { version: ClusterVersion::FOURTH, ..context(&metrics) };
-    let (mut session, mut input) = (session(), redis_commands(&["INCR a", "INCR a"]));
-    while let Next::Continue = session.advance(cx, &mut input, &mut BytesMut::new()) {}
-    assert!(matches!(session.start(START, 0).unwrap().request, Request::Edit(_)));
 }

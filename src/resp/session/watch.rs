@@ -5,9 +5,11 @@
 //! the group. The connection's later commands wait for both steps.
 
 use bytes::BytesMut;
-use sloop_resp::{Error, OK};
 use sloop_wire::message::{Outcome, Reply, ServerError};
 use sloop_wire::types::Key;
+
+use crate::error::Error;
+use crate::reply::OK;
 
 /// What the next transaction of a connection depends on.
 #[derive(Debug, Default)]

@@ -6,14 +6,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
-use sloop_resp::Error;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::limits::MAX_GROUP_REQUESTS;
 use sloop_wire::message::{Group, Outcome, Reply, Request, ServerError};
 use sloop_wire::request::request_bytes;
+use sloop_wire::response::value_bytes;
 use sloop_wire::types::Key;
 
-use crate::net::batch::value_bytes;
+use crate::error::Error;
 
 /// The groups of one connection.
 #[derive(Debug, Default)]

@@ -2,18 +2,20 @@
 //! at most once. A failure or a concurrent write can leave both keys, but never neither.
 
 use bytes::BytesMut;
-use sloop_resp::{Error, OK};
 use sloop_wire::message::{
     Change, Delete, Edit, Expiry, Get, Outcome, Reply, Request, RequestOptions, ServerError, SetCondition, WriteMode,
 };
 use sloop_wire::types::Key;
+
+use crate::error::Error;
+use crate::reply::OK;
 
 /// A RENAME in progress. It is complete when it has no next request, and none is in flight.
 #[derive(Debug)]
 pub(super) struct Rename {
     source: Key,
     target: Key,
-    pub(super) next_request: Option<Request>,
+    next_request: Option<Request>,
     phase: Phase,
     error: Option<Error>,
 }
@@ -31,6 +33,10 @@ impl Rename {
     pub(super) fn new(source: Key, target: Key) -> Rename {
         let next_request = Some(Request::Get(Get::new(source.clone())));
         Rename { source, target, next_request, phase: Phase::Read, error: None }
+    }
+
+    pub(super) fn next_request(&mut self) -> Option<Request> {
+        self.next_request.take()
     }
 
     pub(super) fn on_outcome(&mut self, outcome: Outcome) {

@@ -4,8 +4,10 @@
 //! only errors that Redis also returns, and any other failure becomes the whole reply.
 
 use bytes::BytesMut;
-use sloop_resp::{Error, put_array};
 use sloop_wire::message::{Outcome, Reply};
+
+use crate::error::Error;
+use crate::reply::put_array;
 
 /// The reply to an EXEC whose commands are running.
 #[derive(Debug)]

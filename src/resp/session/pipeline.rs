@@ -98,10 +98,9 @@ impl<T> Pipeline<T> {
         self.entries.push_back(Entry { item, successor: None, is_finished: true });
     }
 
-    /// Returns the item that would start next, with its position.
-    pub(super) fn peek(&self) -> Option<(u64, &T)> {
-        let Reverse(position) = *self.runnable.peek()?;
-        Some((position, self.get(position)))
+    /// Returns the position of the item that would start next.
+    pub(super) fn peek(&self) -> Option<u64> {
+        self.runnable.peek().map(|Reverse(position)| *position)
     }
 
     /// Starts the earliest item that may start, and returns its position.

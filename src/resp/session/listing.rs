@@ -3,15 +3,18 @@
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
-use sloop_resp::{Error, OK, Pattern, ValueType, put_integer, put_keys, put_scan};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::message::{Change, Edit, Get, ListKeys, Outcome, Page, Reply, Request, RequestOptions};
 use sloop_wire::pager::{Cursor, Pager};
 use sloop_wire::request::MAX_PAGE_LIMIT;
+use sloop_wire::response::key_bytes;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
-use crate::net::batch::key_bytes;
+use crate::database::{Pattern, put_keys, put_scan};
+use crate::error::Error;
+use crate::reply::{OK, put_integer};
+use crate::value::ValueType;
 
 /// What a listing does with the keys that match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

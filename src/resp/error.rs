@@ -42,6 +42,8 @@ impl Error {
     pub const EXEC_WITHOUT_MULTI: Error = Error::fixed("ERR EXEC without MULTI");
     pub const DISCARD_WITHOUT_MULTI: Error = Error::fixed("ERR DISCARD without MULTI");
     pub const EXEC_ABORT: Error = Error::fixed("EXECABORT Transaction discarded because of previous errors.");
+    pub const EXEC_WITH_ARGUMENTS: Error =
+        Error::fixed("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command");
     pub const EXEC_AFTER_WATCH: Error = Error::fixed("EXECABORT Transaction discarded because its WATCH failed.");
     pub(crate) const NO_SCRIPT: Error = Error::fixed("NOSCRIPT No matching script. Please use EVAL.");
     pub const WATCH_INSIDE_MULTI: Error = Error::fixed("ERR WATCH inside MULTI is not allowed");

@@ -89,6 +89,12 @@ impl Session {
         if id.is_script() && self.exec.is_none() {
             return self.on_script(cx, out, id, args, encoded);
         }
+        if id == CommandId::EXEC && args.len() > 1 {
+            // The client takes the transaction to be over, so its later commands must not be queued.
+            self.multi = None;
+            self.replies.watched = Watched::Nothing;
+            return Err(Error::EXEC_WITH_ARGUMENTS);
+        }
         if self.multi.is_none() {
             return self.run(cx, out, id, args);
         }

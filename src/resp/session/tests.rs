@@ -78,6 +78,20 @@ fn failure_of_a_watched_exec_is_neither_null_nor_an_array() {
 }
 
 #[test]
+fn exec_with_arguments_ends_the_transaction() {
+    let aborted = "-EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command\r\n";
+    let mut session = session();
+    let (replies, _) = run(&mut session, &["MULTI", "SET app:a 1", "EXEC NX b", "PING", "EXEC"], false);
+    assert_eq!(replies, format!("+OK\r\n+QUEUED\r\n{aborted}+PONG\r\n-ERR EXEC without MULTI\r\n"));
+
+    // Without a MULTI, it still ends a WATCH.
+    run(&mut session, &["WATCH app:a"], false);
+    complete(&mut session, edited());
+    let (replies, _) = run(&mut session, &["EXEC NX", "MULTI", "GET app:b", "DISCARD"], false);
+    assert_eq!(replies, format!("{aborted}+OK\r\n+QUEUED\r\n+OK\r\n"));
+}
+
+#[test]
 fn third_wrong_password_closes_the_connection() {
     let (replies, next) = run(&mut session(), &["AUTH a", "AUTH app", "AUTH b", "AUTH c", "AUTH d"], false);
     assert!(matches!(next, Next::Close) && replies.matches("-WRONGPASS").count() == 3, "{replies}");

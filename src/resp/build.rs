@@ -7,7 +7,9 @@ fn main() {
     if env::args().len() > 1 {
         return compile();
     }
-    println!("cargo:rerun-if-changed=lua_config.h");
+    for header in ["lua_config.h", "lua_doubles.h", "lua_time_limit.h"] {
+        println!("cargo:rerun-if-changed={header}");
+    }
     // `lua_src` takes compiler flags only from the environment, which safe code can set only for a child process.
     // A fused multiply-add would make the remainder of floats depend on the CPU.
     let flags = env::var("CFLAGS").unwrap_or_default() + " -I. -DLUA_USER_H=<lua_config.h> -ffp-contract=off";

@@ -1,6 +1,6 @@
 //! Runs Lua scripts within limits on time and memory, and converts between Lua values and replies.
 //!
-//! `sandbox.lua` has the allow list.
+//! `sandbox.lua` has the allow list. `lua_doubles.h` ensures that no value is a [`Value::Integer`].
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use sloop_wire::types::WallTime;
 
 use crate::cpu_share::Clocks;
 use crate::error::Error;
-use crate::lua_numbers::{float, to_number, until_zero};
+use crate::lua_numbers::{to_number, until_zero};
 use crate::lua_syntax::translate;
 use crate::parser::Args;
 use crate::reply::{
@@ -24,8 +24,8 @@ use crate::reply::{
 
 const MAX_CPU_TIME: Duration = Duration::from_millis(4);
 
-/// The number of instructions between two checks of the time, at the start of a run. `lua_config.h` lowers it as soon
-/// as a script has strings or tables that could make an instruction slow.
+/// The number of instructions between two checks of the time, at the start of a run. `lua_time_limit.h` lowers it as
+/// soon as a script has strings or tables that could make an instruction slow.
 const INSTRUCTIONS_PER_CHECK: u32 = 128;
 
 /// Ends a run even if the clocks stand still, as they do in the simulator.
@@ -166,7 +166,7 @@ impl Sandbox {
         limits.start_slice(started_at, MAX_CPU_TIME.saturating_sub(LAST_SLICE));
         let (keys, args) = (strings(lua, script.key.into_iter())?, strings(lua, script.args)?);
         // Fibonacci hashing gives consecutive times unrelated seeds.
-        let seed = (micros.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16) as i64;
+        let seed = (micros.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16) as f64;
         let (has_succeeded, result) = lua.scope(|scope| {
             // A command may copy a value that is much larger than the memory of the script.
             let execute = scope.create_function_mut(|lua, args| {
@@ -190,7 +190,6 @@ impl Sandbox {
         }
         match value {
             Value::Boolean(true) => put_integer(out, 1),
-            Value::Integer(number) => put_integer(out, *number),
             Value::Number(number) if number.abs() < i64::MAX as f64 => put_integer(out, *number as i64),
             // This is the result of Redis's cast on x86-64.
             Value::Number(_) => put_integer(out, i64::MIN),
@@ -207,7 +206,7 @@ impl Sandbox {
             put_line(out, b'-', line(&text.as_bytes()).as_bytes());
         } else if let Value::String(text) = table.raw_get("ok")? {
             put_line(out, b'+', until_zero(&text.as_bytes()));
-        } else if let Some(number) = float(&table.raw_get("double")?) {
+        } else if let Value::Number(number) = table.raw_get("double")? {
             let text = if number.is_nan() { "nan".to_owned() } else { format_float(number) };
             put_numeral(out, protocol, b',', text.as_bytes());
         } else if let Value::String(text) = table.raw_get("big_number")? {
@@ -319,7 +318,6 @@ fn encode_args(args: &MultiValue) -> Result<BytesMut, Error> {
     for arg in args {
         match arg {
             Value::String(text) => put_bulk(&mut out, text.as_bytes()),
-            Value::Integer(number) => put_bulk(&mut out, itoa::Buffer::new().format(*number)),
             // The addition turns -0 into 0.
             Value::Number(number) => put_bulk(&mut out, format_float(number + 0.0)),
             _ => return Err(Error::new("ERR Lua redis lib command arguments must be strings or integers")),
@@ -337,7 +335,7 @@ fn decode_reply(lua: &Lua, input: &mut &[u8]) -> mlua::Result<Value> {
     let (marker, text) = (input[0], &input[1..end]);
     *input = &input[end + 2..];
     Ok(match (marker, parse_integer(text)) {
-        (b':', Some(number)) => Value::Integer(number),
+        (b':', Some(number)) => Value::Number(number as f64),
         (b'$' | b'*', Some(-1)) => Value::Boolean(false),
         (b'$', Some(len)) => {
             let (text, rest) = input.split_at(len as usize);

@@ -1,51 +1,39 @@
-//! Converts between numbers and text as the scripts of Redis do.
+//! Converts text to numbers as the scripts of Redis do.
 
 use mlua::{Lua, Value};
 
 use crate::error::Error;
-use crate::reply::format_float;
 
 /// Implements `tonumber`.
-pub(crate) fn to_number(lua: &Lua, (value, base): (Value, Value)) -> mlua::Result<Value> {
-    let base = if base.is_nil() { Some(10.0) } else { float(&to_number(lua, (base, Value::Nil))?) };
+pub(crate) fn to_number(lua: &Lua, (value, base): (Value, Value)) -> mlua::Result<Option<f64>> {
     let bad_argument = || mlua::Error::external(Error::new("ERR bad argument to 'tonumber'"));
-    let base = base.map(|base| base as u32).filter(|base| (2..=36).contains(base)).ok_or_else(bad_argument)?;
-    let parse = |text: &[u8]| {
-        let text = str::from_utf8(until_zero(text)).ok()?.trim_matches([' ', '\t', '\n', '\x0b', '\x0c', '\r']);
-        if base == 10 { parse_number(lua, text) } else { parse_unsigned(text, base) }
-    };
-    let number = match (&value, float(&value)) {
-        (Value::String(text), _) => parse(&text.as_bytes()),
-        (_, Some(_)) if base == 10 => Some(value),
-        (_, Some(number)) => parse(format_float(number).as_bytes()),
-        _ if base == 10 => None,
-        _ => return Err(bad_argument()),
-    };
-    Ok(number.unwrap_or(Value::Nil))
+    let base = if base.is_nil() { Some(10) } else { coerce(lua, base)?.map(|base| base as u32) };
+    match base {
+        Some(10) => coerce(lua, value),
+        Some(base @ 2..=36) => {
+            let text = lua.coerce_string(value)?.ok_or_else(bad_argument)?;
+            Ok(str::from_utf8(until_zero(&text.as_bytes())).ok().and_then(|text| parse_unsigned(text, base)))
+        }
+        _ => Err(bad_argument()),
+    }
 }
 
-/// Parses like `strtod`, which also accepts `inf`, `nan` and hexadecimal numbers.
-fn parse_number(lua: &Lua, text: &str) -> Option<Value> {
-    match text.parse() {
-        Ok(0) if text.starts_with('-') => return Some(Value::Number(-0.0)),
-        Ok(integer) => return Some(Value::Integer(integer)),
-        Err(_) => {}
+/// Converts a number, or a string up to its first zero byte. `lua_doubles.h` has Lua parse it with `strtod`.
+fn coerce(lua: &Lua, value: Value) -> mlua::Result<Option<f64>> {
+    match &value {
+        Value::String(text) if text.as_bytes().contains(&0) => {
+            lua.coerce_number(Value::String(lua.create_string(until_zero(&text.as_bytes()))?))
+        }
+        _ => lua.coerce_number(value),
     }
-    if let Ok(number) = text.parse() {
-        return Some(Value::Number(number));
-    }
-    strip_hex_prefix(text.trim_start_matches(['-', '+']))?;
-    // Without an exponent, Lua would wrap the number around.
-    let text = lua.create_string(if text.contains(['p', 'P']) { text.to_owned() } else { format!("{text}p0") }).ok()?;
-    let number = lua.coerce_number(Value::String(text)).ok()??;
-    let is_integer = number.fract() == 0.0 && number.abs() < i64::MAX as f64;
-    Some(if is_integer { Value::Integer(number as i64) } else { Value::Number(number) })
 }
 
 /// Parses like `strtoul`, which saturates, and wraps negative numbers around.
-fn parse_unsigned(text: &str, base: u32) -> Option<Value> {
+fn parse_unsigned(text: &str, base: u32) -> Option<f64> {
+    let text = text.trim_matches([' ', '\t', '\n', '\x0b', '\x0c', '\r']);
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
-    let digits = if base == 16 { strip_hex_prefix(unsigned).unwrap_or(unsigned) } else { unsigned };
+    let hex_digits = unsigned.strip_prefix('0').and_then(|rest| rest.strip_prefix(['x', 'X']));
+    let digits = if base == 16 { hex_digits.unwrap_or(unsigned) } else { unsigned };
     if digits.is_empty() || !digits.chars().all(|digit| digit.is_digit(base)) {
         return None;
     }
@@ -54,19 +42,7 @@ fn parse_unsigned(text: &str, base: u32) -> Option<Value> {
         Ok(number) => number,
         Err(_) => u64::MAX,
     };
-    Some(i64::try_from(number).map_or(Value::Number(number as f64), Value::Integer))
-}
-
-fn strip_hex_prefix(text: &str) -> Option<&str> {
-    text.strip_prefix('0')?.strip_prefix(['x', 'X'])
-}
-
-pub(crate) fn float(value: &Value) -> Option<f64> {
-    match value {
-        Value::Integer(number) => Some(*number as f64),
-        Value::Number(number) => Some(*number),
-        _ => None,
-    }
+    Some(number as f64)
 }
 
 /// Returns the part of a string that a C function sees.

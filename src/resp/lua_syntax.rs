@@ -1,6 +1,6 @@
 //! Rewrites the source of a script where the same text has another meaning in Lua 5.4 than in Redis's Lua 5.1.
 
-/// Returns a source for Lua 5.4 with the same line numbers. It needs the local `__divisor` of `sandbox.lua`.
+/// Returns a source for Lua 5.4 with the same line numbers.
 pub(crate) fn translate(mut source: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(source.len());
     let mut open_quote = None;
@@ -27,12 +27,6 @@ pub(crate) fn translate(mut source: &[u8]) -> Vec<u8> {
             (None, [b'-', b'-', comment @ ..]) => {
                 let line = || comment.iter().take_while(|byte| !matches!(byte, b'\r' | b'\n')).count();
                 2 + long_bracket_len(comment).unwrap_or_else(line)
-            }
-            // A divisor that starts with such a digit is never the integer 0.
-            (None, [b'%', divisor @ ..]) if !matches!(divisor.trim_ascii_start(), [b'1'..=b'9', ..]) => {
-                out.extend_from_slice(b"%__divisor^");
-                source = &source[1..];
-                continue;
             }
             (None, _) => long_bracket_len(source).unwrap_or(1),
         };

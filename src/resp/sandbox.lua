@@ -32,7 +32,7 @@ end
 
 local function as_integer(value, default)
   if value == nil and default then return default end
-  if math_type(value) ~= "integer" then value = truncate(value) end
+  value = tointeger(value) or truncate(value)
   if value < -0x80000000 or value > 0x7fffffff then unsupported("an index or a count beyond 32 bits") end
   return value
 end
@@ -82,27 +82,20 @@ function string_metatable.__mul(a, b) return as_number(a) * as_number(b) end
 function string_metatable.__div(a, b) return as_number(a) / as_number(b) end
 function string_metatable.__pow(a, b) return as_number(a) ^ as_number(b) end
 function string_metatable.__unm(a) return -as_number(a) end
-
--- `translate` turns `a % b` into `a % divisor ^ b`, because Lua 5.4 fails if b is the integer 0.
-local divisor = setmetatable({}, {
-  __pow = function(_, b) return b == 0 and 0.0 or b end, __newindex = reject_write,
-})
-is_shared[divisor] = true
-function string_metatable.__mod(a, b) return as_number(a) % divisor ^ as_number(b) end
+function string_metatable.__mod(a, b) return as_number(a) % as_number(b) end
 
 -- The math library
 
 local numbers = { huge = math.huge, pi = math.pi }
 
-for name in string.gmatch("abs acos asin atan cos cosh deg exp frexp log log10 rad sin sinh sqrt tan tanh", "%S+") do
+for name in string.gmatch("abs acos asin atan cos cosh exp frexp log log10 rad sin sinh sqrt tan tanh", "%S+") do
   local operation = math[name]
   numbers[name] = function(x) return operation(as_number(x)) end
 end
 
--- Lua 5.1 lacks these, but scripts that were written for sloop may use them.
-for name in string.gmatch("maxinteger mininteger tointeger type ult", "%S+") do numbers[name] = math[name] end
+function numbers.deg(x) return as_number(x) / (math.pi / 180) end
 
--- An integer cannot be -0.
+-- Lua 5.4 rounds through an integer, which cannot be -0.
 local function with_sign_of(x, result)
   return result == 0 and 1 / x < 0 and -0.0 or result
 end
@@ -119,13 +112,10 @@ end
 function numbers.modf(x)
   x = as_number(x)
   local whole, fraction = math.modf(x)
-  return with_sign_of(x, tointeger(whole) or whole), with_sign_of(x, fraction)
+  return with_sign_of(x, whole), with_sign_of(x, fraction)
 end
 
-function numbers.fmod(a, b)
-  a, b = as_number(a), as_number(b)
-  return with_sign_of(a, math.fmod(a, b == 0 and 0.0 or b))
-end
+function numbers.fmod(a, b) return math.fmod(as_number(a), as_number(b)) end
 numbers.mod = numbers.fmod
 
 function numbers.atan2(y, x) return math.atan(as_number(y), as_number(x)) end
@@ -144,14 +134,16 @@ for _, name in ipairs({ "min", "max" }) do
   end
 end
 
--- The state of POSIX's lrand48, in the lower 48 bits. Each run seeds it with its time.
+-- The 48 bits of state of POSIX's lrand48. Each run seeds it with its time.
 local random_state
 
-function numbers.randomseed(seed) random_state = as_integer(seed) << 16 | 0x330e end
+function numbers.randomseed(seed) random_state = as_integer(seed) % 2 ^ 32 * 2 ^ 16 + 0x330e end
 
 function numbers.random(...)
-  random_state = random_state * 0x5deece66d + 11
-  local fraction = (random_state >> 17 & 0x7fffffff) % 0x7fffffff / 0x7fffffff
+  -- The product with 0x5deece66d is exact only in halves of 24 bits.
+  local upper, lower = random_state // 2 ^ 24, random_state % 2 ^ 24
+  random_state = ((upper * 0xece66d + lower * 0x5de) % 2 ^ 24 * 2 ^ 24 + lower * 0xece66d + 11) % 2 ^ 48
+  local fraction = random_state // 2 ^ 17 % 0x7fffffff / 0x7fffffff
   local count, low, high = select("#", ...), ...
   if count == 0 then return fraction end
   if count == 1 then low, high = 1, low end
@@ -271,7 +263,7 @@ function tables.insert(list, ...)
   if count ~= 2 then error("wrong number of arguments to 'insert'", 2) end
   local position, value = ...
   position = as_integer(position)
-  check_length(last + 0.0 - position)
+  check_length(last - position)
   table.move(list, position, last, position + 1)
   list[position] = value
 end
@@ -302,7 +294,7 @@ end
 
 function tables.unpack(list, first, last)
   first, last = as_integer(first, 1), as_integer(last, #as_table(list))
-  check_length(last + 1.0 - first)
+  check_length(last + 1 - first)
   return table.unpack(list, first, last)
 end
 
@@ -368,7 +360,6 @@ local REJECTIONS = {
   { "not enough memory", "so much memory" },
   { "stack overflow", "so many nested calls" },
   { "too many local variables", "so many local variables" },
-  { "'for' step is zero", "a loop with a step of 0" },
   { "invalid conversion", "these flags in a format" },
   { "invalid order function", "an inconsistent order in 'table.sort'" },
 }
@@ -389,6 +380,8 @@ end
 
 local function after_pcall(handler, has_succeeded, ...)
   if has_succeeded then return true, ... end
+  -- Lua 5.1 would have turned it into a message with a position.
+  if math_type((...)) then unsupported("a number as an error that they catch") end
   return false, (handler((...)))
 end
 
@@ -460,13 +453,13 @@ local keys, arguments
 local function take_locals()
   local own_keys, own_arguments = keys, arguments
   keys, arguments = nil, nil
-  return environment, own_keys, own_arguments, divisor
+  return environment, own_keys, own_arguments
 end
 
 return function(source, ...)
   local script, problem = compiled[source]
   if not script then
-    local text = "local _ENV, KEYS, ARGV, __divisor = _ENV(); " .. translate(source)
+    local text = "local _ENV, KEYS, ARGV = _ENV(); " .. translate(source)
     script, problem = load(in_pieces(text), "=user_script", "t", take_locals)
     if not script then
       raise_rejection(false, problem)

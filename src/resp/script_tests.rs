@@ -93,6 +93,12 @@ fn time_follows_the_clock() {
 }
 
 #[test]
+fn operators_that_redis_lacks_return_doubles() {
+    let source = "local n = 3 return {7 // 2, 6 & n, (1 << 62) * 4 > 0, (n << 61) * 4 > 0}";
+    assert_eq!(eval(&mut runner(), &mut Client::new(1), "EVAL", source, NOW), "*4 :3 :2 :1 :1");
+}
+
+#[test]
 fn number_is_the_message_of_an_error() {
     assert_eq!(eval(&mut runner(), &mut Client::new(1), "EVAL", "error(120 / 60)", NOW), "-ERR 2");
 }

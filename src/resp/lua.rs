@@ -31,7 +31,11 @@ const INSTRUCTIONS_PER_CHECK: u32 = 128;
 /// Ends a run even if the clocks stand still, as they do in the simulator.
 const MAX_CHECKS: u32 = 100_000;
 
-/// This much of that time starts only when the rest is found to be over. A pause of a virtual machine can count as CPU
+/// The number of elements of a table that are converted between two checks. A string can be slow to create, because Lua
+/// compares it with all others that have the same hash.
+const ELEMENTS_PER_CHECK: usize = 32;
+
+/// This much of the CPU time starts only when the rest is found to be over. A pause of a virtual machine can count as CPU
 /// time, and must not stop a small script.
 const LAST_SLICE: Duration = Duration::from_millis(1);
 
@@ -125,6 +129,11 @@ impl Limits {
             "the script was stopped at its limit of {MAX_CPU_TIME:?}, and has written nothing"
         ))))
     }
+
+    /// Checks the time at some of the iterations of a loop over a table, in which the hook does not run.
+    fn check_element(&self, lua: &Lua, index: usize) -> mlua::Result<()> {
+        if (index + 1).is_multiple_of(ELEMENTS_PER_CHECK) { self.check(lua) } else { Ok(()) }
+    }
 }
 
 impl Sandbox {
@@ -164,14 +173,14 @@ impl Sandbox {
         limits.checks.set(MAX_CHECKS);
         limits.is_in_last_slice.set(false);
         limits.start_slice(started_at, MAX_CPU_TIME.saturating_sub(LAST_SLICE));
-        let (keys, args) = (strings(lua, script.key.into_iter())?, strings(lua, script.args)?);
+        let (keys, args) = (self.strings(script.key.into_iter())?, self.strings(script.args)?);
         // Fibonacci hashing gives consecutive times unrelated seeds.
         let seed = (micros.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16) as f64;
         let (has_succeeded, result) = lua.scope(|scope| {
             // A command may copy a value that is much larger than the memory of the script.
             let execute = scope.create_function_mut(|lua, args| {
                 limits.check(lua)?;
-                call(lua, &args, execute)
+                call(lua, limits, &args, execute)
             })?;
             runner.call::<(bool, Value)>((lua.create_string(script.source)?, keys, args, execute, seed))
         })?;
@@ -181,6 +190,15 @@ impl Sandbox {
         let mut out = BytesMut::new();
         self.put_value(&mut out, protocol, &result, 0)?;
         Ok(out)
+    }
+
+    fn strings<'a>(&self, items: impl ExactSizeIterator<Item = &'a [u8]>) -> mlua::Result<Table> {
+        let table = self.lua.create_table_with_capacity(items.len(), 0)?;
+        for (index, item) in items.enumerate() {
+            self.limits.check_element(&self.lua, index)?;
+            table.raw_push(self.lua.create_string(item)?)?;
+        }
+        Ok(table)
     }
 
     fn put_value(&self, out: &mut BytesMut, protocol: Protocol, value: &Value, depth: usize) -> mlua::Result<()> {
@@ -228,12 +246,21 @@ impl Sandbox {
             put_set(out, protocol, self.count_pairs(&set)?);
             set.for_each(|key: Value, _: bool| self.put_value(out, protocol, &key, depth))?;
         } else {
-            put_array(out, table.sequence_values::<bool>().count());
+            put_array(out, self.count_elements(table)?);
             for element in table.sequence_values() {
                 self.put_value(out, protocol, &element?, depth)?;
             }
         }
         Ok(())
+    }
+
+    fn count_elements(&self, table: &Table) -> mlua::Result<usize> {
+        let mut count = 0;
+        for _ in table.sequence_values::<bool>() {
+            self.limits.check_element(&self.lua, count)?;
+            count += 1;
+        }
+        Ok(count)
     }
 
     fn count_pairs(&self, table: &Table) -> mlua::Result<usize> {
@@ -294,23 +321,15 @@ fn line(text: &[u8]) -> String {
     String::from_utf8_lossy(&text[..text.len().min(MAX_LINE_BYTES)]).into_owned()
 }
 
-fn strings<'a>(lua: &Lua, items: impl ExactSizeIterator<Item = &'a [u8]>) -> mlua::Result<Table> {
-    let table = lua.create_table_with_capacity(items.len(), 0)?;
-    for item in items {
-        table.raw_push(lua.create_string(item)?)?;
-    }
-    Ok(table)
-}
-
 /// Implements `redis.pcall`. An unsupported command still ends the script, which would otherwise go wrong silently.
-fn call(lua: &Lua, args: &MultiValue, execute: &mut Execute) -> mlua::Result<Value> {
+fn call(lua: &Lua, limits: &Limits, args: &MultiValue, execute: &mut Execute) -> mlua::Result<Value> {
     let mut reply = BytesMut::new();
     match encode_args(args).and_then(|encoded| execute(&mut reply, Args::new(&encoded, args.len()))) {
         Ok(()) => {}
         Err(error) if error.is_unsupported() => return Err(raise(error)),
         Err(error) => error.put(&mut reply),
     }
-    decode_reply(lua, &mut &reply[..])
+    decode_reply(lua, limits, &mut &reply[..])
 }
 
 fn encode_args(args: &MultiValue) -> Result<BytesMut, Error> {
@@ -330,7 +349,7 @@ fn encode_args(args: &MultiValue) -> Result<BytesMut, Error> {
 }
 
 /// Consumes one RESP2 reply, which this crate must have encoded.
-fn decode_reply(lua: &Lua, input: &mut &[u8]) -> mlua::Result<Value> {
+fn decode_reply(lua: &Lua, limits: &Limits, input: &mut &[u8]) -> mlua::Result<Value> {
     let end = input.iter().position(|byte| *byte == b'\r').expect("a reply begins with a line");
     let (marker, text) = (input[0], &input[1..end]);
     *input = &input[end + 2..];
@@ -344,8 +363,9 @@ fn decode_reply(lua: &Lua, input: &mut &[u8]) -> mlua::Result<Value> {
         }
         (b'*', Some(len)) => {
             let table = lua.create_table_with_capacity(len as usize, 0)?;
-            for _ in 0..len {
-                table.raw_push(decode_reply(lua, input)?)?;
+            for index in 0..len as usize {
+                limits.check_element(lua, index)?;
+                table.raw_push(decode_reply(lua, limits, input)?)?;
             }
             Value::Table(table)
         }

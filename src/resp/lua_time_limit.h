@@ -13,7 +13,7 @@
 #define SLOOP_BYTES_PER_CHECK (512 * 1024)
 #define SLOOP_HEAP_DIVISOR 32
 
-/* Filling a block of this size is followed by a check at once, because a rehash may take quadratic time. */
+/* Filling a block of this size is followed by a check at once, because a rehash may take long. */
 #define SLOOP_LARGE_BLOCK_BYTES 4096
 
 static inline void sloop_on_allocation(lua_State *L, size_t size, int tag) {
@@ -25,6 +25,49 @@ static inline void sloop_on_allocation(lua_State *L, size_t size, int tag) {
 
 #define luaM_malloc_(L, size, tag) (sloop_on_allocation(L, size, tag), luaM_malloc_(L, size, tag))
 #define luaM_realloc_(L, block, old, size) (sloop_on_allocation(L, size, 0), luaM_realloc_(L, block, old, size))
+#endif
+
+#if defined(ltable_c)
+#include "ldebug.h"
+#include "ltable.h"
+
+/* A rehash is one instruction, and takes quadratic time if the keys collide. It may visit this many nodes of chains,
+   which takes about a millisecond. Well-distributed keys need less than half of that in the largest table. */
+#define SLOOP_MAX_REHASH_STEPS (1 << 18)
+#define SLOOP_COMPARED_BYTES_PER_STEP 64
+
+static Node *mainpositionfromnode(const Table *table, Node *node);
+
+/* Returns a bound on the steps for inserting the key of `entry`, which searches the chain of its position's occupant. */
+static inline size_t sloop_insertion_steps(const Table *table, Node *entry) {
+  Node *node = mainpositionfromnode(table, entry);
+  if (isempty(gval(node))) return 0;
+  size_t steps = 1;
+  for (node = mainpositionfromnode(table, node); gnext(node) != 0; node += gnext(node)) steps++;
+  size_t key_bytes = keytt(entry) == ctb(LUA_VLNGSTR) ? keystrval(entry)->u.lnglen : 0;
+  return steps * (1 + key_bytes / SLOOP_COMPARED_BYTES_PER_STEP);
+}
+
+/* Moves the entries of a table's old hash part into the table, or drops the rest and fails if that takes too long. */
+static inline void sloop_reinsert(lua_State *L, Table *old, Table *table) {
+  size_t steps = 0;
+  for (int i = 0; i < sizenode(old); i++) {
+    Node *entry = gnode(old, i);
+    if (isempty(gval(entry))) continue;
+    steps += sloop_insertion_steps(table, entry);
+    if (steps > SLOOP_MAX_REHASH_STEPS) {
+      luaM_freearray(L, old->node, (size_t)sizenode(old));
+      luaG_runerror(L, "too many keys collide");
+    }
+    TValue key;
+    getnodekey(L, &key, entry);
+    luaH_set(L, table, &key, gval(entry));
+  }
+}
+
+#define reinsert(first, second, third) SLOOP_REINSERT_##first, second, third)
+#define SLOOP_REINSERT_lua_State replaced_reinsert(lua_State
+#define SLOOP_REINSERT_L sloop_reinsert(L
 #endif
 
 #if defined(lvm_c)

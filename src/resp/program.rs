@@ -159,15 +159,21 @@ impl Run<'_, '_> {
     fn eval(&mut self, protocol: Protocol, args: Args) -> Result<BytesMut, Error> {
         let script = parse_eval(args)?;
         self.key = script.key.map(key_of).transpose()?;
-        let sandbox = self.runner.sandbox.take().map_or_else(|| Sandbox::new(self.runner.clocks), Ok)?;
         let micros = self.runner.script_clock.advance(self.now);
-        let reply = self.metered(true, |run, started_at| {
-            Ok(sandbox.run(script, protocol, micros, started_at, &mut |out, command| {
+        // The tenant also pays for creating and dropping a VM, which a script can make necessary for each run.
+        self.metered(true, |run, started_at| {
+            let clocks = run.runner.clocks;
+            let (sandbox, started_at) = match run.runner.sandbox.take() {
+                Some(sandbox) => (sandbox, started_at),
+                None => (Sandbox::new(clocks)?, (clocks.cpu_time)()),
+            };
+            let reply = sandbox.run(script, protocol, micros, started_at, &mut |out, command| {
                 run.execute(out, Protocol::Resp2, command)
-            })?)
-        });
-        self.runner.sandbox = Some(sandbox).filter(Sandbox::is_reusable);
-        reply
+            });
+            let reply = reply.map_err(Error::from);
+            run.runner.sandbox = Some(sandbox).filter(Sandbox::is_reusable);
+            reply
+        })
     }
 
     /// Charges `work` to the program's tenant. `work` gets the CPU time at its start.

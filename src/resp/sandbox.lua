@@ -264,7 +264,8 @@ function tables.insert(list, ...)
   local position, value = ...
   position = as_integer(position)
   check_length(last - position)
-  table.move(list, position, last, position + 1)
+  -- In a sparse table, each move may cause a rehash, so this happens where the hook runs.
+  for index = last, position, -1 do list[index + 1] = list[index] end
   list[position] = value
 end
 
@@ -273,7 +274,10 @@ function tables.remove(list, position)
   position = as_integer(position, last)
   if position < 1 or position > last then return end
   check_length(last - position)
-  return table.remove(list, position)
+  local value = list[position]
+  for index = position, last - 1 do list[index] = list[index + 1] end
+  list[last] = nil
+  return value
 end
 
 local function is_less(a, b) return a < b end
@@ -309,13 +313,16 @@ local redis = {
   REDIS_VERSION = "7.2.0", REDIS_VERSION_NUM = 0x070200,
 }
 
+function redis.pcall(...)
+  check_length(select("#", ...) - 2)
+  return execute(...)
+end
+
 function redis.call(...)
-  local reply = execute(...)
+  local reply = redis.pcall(...)
   if type(reply) == "table" and reply.err then error(reply) end
   return reply
 end
-
-function redis.pcall(...) return execute(...) end
 
 local function with_one_string(make_reply)
   return function(...)
@@ -359,6 +366,7 @@ end
 local REJECTIONS = {
   { "not enough memory", "so much memory" },
   { "stack overflow", "so many nested calls" },
+  { "too many keys collide", "a table with so many keys whose hashes collide" },
   { "too many local variables", "so many local variables" },
   { "invalid conversion", "these flags in a format" },
   { "invalid order function", "an inconsistent order in 'table.sort'" },

@@ -143,6 +143,52 @@ fn time_is_checked_more_often_when_instructions_can_be_slow() {
 }
 
 #[test]
+fn time_is_checked_during_long_operations_on_tables() {
+    let monotonic_time = || {
+        CLOCK_READS.set(CLOCK_READS.get() + 1);
+        Duration::ZERO
+    };
+    let checks = |work: &str| {
+        let runner = &mut ProgramRunner::new(Clocks { monotonic_time, cpu_time: Default::default });
+        let source = format!("local t = {{}} for i = 1, 4000 do t[i] = i end {work}");
+        CLOCK_READS.set(0);
+        eval(runner, &mut Client::new(1), "EVAL", &source, NOW);
+        CLOCK_READS.get()
+    };
+    for (work, min_checks) in
+        [("table.insert(t, 1, 0)", 100), ("table.remove(t, 1)", 100), ("t[1] = t return t", 3_000)]
+    {
+        assert!(checks(work) >= checks("") + min_checks, "{work}");
+    }
+}
+
+#[test]
+fn table_is_rejected_only_if_its_keys_collide() {
+    let (runner, client) = (&mut runner(), &mut Client::new(1));
+    for (key, count, collides) in [
+        ("i * 4095", 3_000, true),
+        ("1 + i * 2 ^ -52", 3_000, true),
+        ("i * 1000", 16_000, false),
+        ("i * 86400000", 4_000, false),
+        ("i + 0.5", 16_000, false),
+        ("'user:' .. i", 8_000, false),
+    ] {
+        let source = format!("local t = {{}} pcall(function() for i = 1, {count} do t[{key}] = 1 end end) return 1");
+        let reply = eval(runner, client, "EVAL", &source, NOW);
+        let expected = if collides { "-UNSUPPORTED scripts cannot use a table with so many keys" } else { ":1" };
+        assert!(reply.starts_with(expected), "{key}: {reply}");
+    }
+}
+
+#[test]
+fn command_with_too_many_arguments_is_rejected() {
+    let source = "local function f(n, ...) if n == 0 then return redis.pcall('GET', ...) end \
+                  return f(n - 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, ...) end return f(500)";
+    let reply = eval(&mut runner(), &mut Client::new(1), "EVAL", source, NOW);
+    assert!(reply.starts_with("-UNSUPPORTED scripts cannot use more than 4096 elements"), "{reply}");
+}
+
+#[test]
 fn script_cannot_outlast_its_time() {
     let time = || Duration::from_micros(100) * CLOCK_READS.replace(CLOCK_READS.get() + 1);
     for source in [

@@ -18,6 +18,7 @@ use super::connection::{self, MAX_QUEUED_REQUESTS};
 use super::error::{Error, Result};
 use super::hedge::Hedger;
 use super::pool::Pool;
+use super::reach::Reach;
 use super::ring::{Topology, is_unroutable};
 use super::routing::{PoolCommand, RoutingTable};
 use super::writers::Writers;
@@ -71,6 +72,7 @@ impl ClientConfig {
         }
         let connection = connection::connect(&self, 0, Vec::new()).await?;
         self.cluster = Some(connection.cluster());
+        self.reach = Reach::of(&self).await;
         #[expect(clippy::disallowed_methods, reason = "a first estimate of the cluster time")]
         let writers = Writers::new(ids.prefix, SystemTime::now());
         let lock_waiters = Semaphore::new(connection.max_in_flight() / 2);
@@ -126,7 +128,7 @@ impl Client {
         let mut reads = vec![];
         for replica in topology.replicas(topology.ring.partition(first)) {
             if let Some(node) = topology.node(replica.node) {
-                reads.push(self.read_replica(node, keys, topology.nodes.len() == 1));
+                reads.push(self.read_replica(node, keys, &topology.nodes));
             }
         }
         let mut states = Vec::from_iter(keys.iter().map(|_| vec![]));
@@ -138,9 +140,15 @@ impl Client {
         Ok(states)
     }
 
-    async fn read_replica(&self, node: &RingNode, keys: &[Key], is_single_node: bool) -> Vec<ReplicaState> {
+    async fn read_replica(&self, node: &RingNode, keys: &[Key], nodes: &[RingNode]) -> Vec<ReplicaState> {
         // A standalone node may not know its externally visible address, for example behind port forwarding.
-        let connected = if is_single_node { Ok(self.clone()) } else { self.connect_to_node(node).await };
+        let connected = if nodes.len() == 1 {
+            Ok(self.clone())
+        } else if self.shared.config.reach.allows(node, nodes) {
+            self.connect_to_node(node).await
+        } else {
+            self.connect_through_seed(node).await
+        };
         let results = match connected {
             Ok(client) => join_all(keys.iter().map(|key| client.local_versions(key.clone()))).await,
             Err(error) => vec![Err(error); keys.len()],
@@ -237,8 +245,7 @@ impl Client {
         if is_unroutable(node.address) {
             return Err(failed("its address is unknown: set `advertise` on that node"));
         }
-        let nodes = vec![node.address.to_string()];
-        let config = ClientConfig { nodes, core: None, routing: false, ..self.shared.config.clone() };
+        let config = self.config_for(node.address.to_string());
         let client = if node.is_up {
             config.connect().await?
         } else {
@@ -246,8 +253,28 @@ impl Client {
             let connected = tokio::time::timeout(CLIENT_PROBE_TIMEOUT, config.connect()).await;
             connected.ok().and_then(Result::ok).ok_or_else(|| failed("it is down"))?
         };
-        let is_same_node = client.shared.table.borrow().default_target.is_some_and(|target| target.node == node.id);
-        if is_same_node { Ok(client) } else { Err(failed("a different node is listening on its address")) }
+        if client.is_connected_to(node) {
+            Ok(client)
+        } else {
+            Err(failed("a different node is listening on its address"))
+        }
+    }
+
+    /// Like [`Client::connect_to_node`], but uses the seed address that leads to `node`.
+    async fn connect_through_seed(&self, node: &RingNode) -> Result<Client> {
+        let attempts = self.shared.config.nodes.iter().map(|seed| self.config_for(seed.clone()).connect());
+        let client = join_all(attempts).await.into_iter().flatten().find(|client| client.is_connected_to(node));
+        let reason = "none of the given addresses leads to it. They are all on loopback and may be tunnels, so without \
+                      TLS the token goes to no other: give the node's address too";
+        client.ok_or_else(|| Error::connection(&format!("{} at {}", node.name, node.address), reason, false))
+    }
+
+    fn config_for(&self, address: String) -> ClientConfig {
+        ClientConfig { nodes: vec![address], core: None, routing: false, ..self.shared.config.clone() }
+    }
+
+    fn is_connected_to(&self, node: &RingNode) -> bool {
+        self.shared.table.borrow().default_target.is_some_and(|target| target.node == node.id)
     }
 }
 

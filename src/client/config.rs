@@ -11,6 +11,7 @@ use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::types::{ClusterId, CoreId};
 
 use super::error::{Error, Result};
+use super::reach::Reach;
 
 /// Client configuration. [`ClientConfig::new`] sets the defaults.
 ///
@@ -43,6 +44,8 @@ pub struct ClientConfig {
     pub(super) tls: Option<ClientTls>,
     /// The cluster ID that the first connection reported. The client does not use nodes that report a different one.
     pub(super) cluster: Option<ClusterId>,
+    /// The advertised addresses that the client may dial. It is set when the client connects.
+    pub(super) reach: Reach,
     /// Pins all connections to this core of each node. With `None`, each request goes to the core that serves its key.
     /// A node that is short of connections rejects pinned ones first.
     pub core: Option<CoreId>,
@@ -80,6 +83,7 @@ impl ClientConfig {
             #[cfg(feature = "tls")]
             tls: None,
             cluster: None,
+            reach: Reach::default(),
             core: None,
             routing: true,
             ring_refresh_interval: Duration::from_secs(3),

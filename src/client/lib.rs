@@ -9,6 +9,8 @@ pub mod ring;
 mod transport;
 #[doc(hidden)]
 pub mod failover;
+#[doc(hidden)]
+pub mod reach;
 #[expect(clippy::disallowed_types, reason = "shared between threads, and nothing blocks while the lock is held")]
 mod clock;
 mod connection;

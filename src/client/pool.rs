@@ -464,7 +464,8 @@ impl Pool {
     fn on_ring(&mut self, report: Option<RingMap>) {
         self.is_refreshing = false;
         let previous = self.table.topology.as_deref();
-        let (Some(report), Some(source)) = (report, self.ring_source) else { return };
+        let (Some(mut report), Some(source)) = (report, self.ring_source) else { return };
+        self.config.reach.restrict(&mut report.nodes);
         let Some(topology) = Topology::from_report(report, source.node, previous) else { return };
         if previous.is_none_or(|previous| previous.layout_id != topology.layout_id) {
             debug!(nodes = topology.nodes.len(), "received a new ring");

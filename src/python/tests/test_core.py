@@ -2,6 +2,7 @@
 
 import asyncio
 import struct
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +11,8 @@ from sloop import ProtocolError, Ring, RingNode, Unavailable, _commands, _core
 from sloop import _protocol as wire
 from sloop._config import Address
 from sloop._hashing import core_of, partition_of, seahash
-from sloop._routing import Router, Target
+from sloop._reach import restrict
+from sloop._routing import Router, Target, _advertised
 from sloop._session import PING_TIMEOUT, Exchange, Session
 
 
@@ -285,3 +287,25 @@ def test_listing_asks_for_more_partitions_while_pages_are_small_and_fast(monkeyp
     monkeypatch.setattr(_core, "monotonic", lambda: seconds * len(chunks))
     assert asyncio.run(list_all()) == [key for partition in range(1024) for key in keys_of(partition)]
     assert chunks == expected
+
+
+@pytest.mark.parametrize(
+    ("seeds", "advertised", "dialed"),
+    [
+        (["127.0.0.1:7600"], ["10.8.0.1:7600", "10.8.0.2:7600"], [False, False]),
+        (["::1:1", "::ffff:127.0.0.1:1", "0.0.0.0:1"], ["10.8.0.1:7600", "10.8.0.2:7600"], [False, False]),
+        (["127.0.0.1:9000"], ["127.0.0.1:7600", "127.0.0.1:7610"], [False, False]),
+        (["127.0.0.1:7600"], ["127.0.0.1:7600", "10.8.0.2:7600"], [True, False]),
+        (["127.0.0.1:7600"], ["127.0.0.1:7600", "127.0.0.1:7610"], [True, True]),
+        (["127.0.0.1:9000", "10.8.0.1:7600"], ["10.8.0.1:7600", "10.8.0.2:7600"], [True, True]),
+    ],
+)
+def test_token_stays_in_a_tunnel(seeds, advertised, dialed):
+    def parse(text):
+        host, _, port = text.rpartition(":")
+        return Address(host, int(port))
+
+    ring = new_router().ring
+    nodes = [replace(node, address=parse(text)) for node, text in zip(ring.nodes, advertised, strict=False)]
+    restricted = restrict(replace(ring, nodes=nodes), [parse(seed) for seed in seeds])
+    assert [_advertised(node) is not None for node in restricted.nodes] == dialed

@@ -7,6 +7,7 @@ use std::thread::Builder;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use sloop_client::reach::Reach;
 use sloop_client::ring::{Target, Topology, is_unroutable};
 use sloop_tls::ClientTls;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
@@ -30,7 +31,9 @@ const PINGS: usize = 5;
 /// # Errors
 /// Fails if no seed reports the ring, or if the thread cannot be created.
 pub fn start(seeds: &[SocketAddr], tls: Option<&ClientTls>, codec: &SloopCodec) -> io::Result<Router> {
+    let is_token_exposed = codec.has_token() && tls.is_none();
     let mut watcher = RingWatcher {
+        reach: if is_token_exposed { Reach::of_unencrypted_token(seeds.to_vec()) } else { Reach::default() },
         dialer: Dialer { tls: tls.cloned(), codec: codec.clone() },
         seeds: seeds.to_vec(),
         region: None,
@@ -71,6 +74,7 @@ struct Contact {
 
 /// Follows the ring of a cluster.
 struct RingWatcher {
+    reach: Reach,
     dialer: Dialer,
     seeds: Vec<SocketAddr>,
     /// The region of the first node that reported the ring, in which requests with a local quorum stay.
@@ -95,7 +99,10 @@ impl RingWatcher {
         let (mut socket, source) = self.dialer.connect(address)?;
         let known = self.topology.as_ref().map_or(LayoutId::default(), |topology| topology.layout_id);
         let topology = match call(&mut socket, &ClientRequest::Ring { known, wants_regions: true })? {
-            ClientResponse::Ring(report) => Topology::from_report(report, source, self.topology.as_ref()),
+            ClientResponse::Ring(mut report) => {
+                self.reach.restrict(&mut report.nodes);
+                Topology::from_report(report, source, self.topology.as_ref())
+            }
             _ => None,
         };
         let topology = topology.ok_or_else(|| io::Error::other(format!("{address} does not report the ring")))?;

@@ -31,6 +31,7 @@ from ._protocol import (
     Request,
     handshake,
 )
+from ._reach import is_local, restrict
 from ._routing import REDIAL_INTERVAL, Router, Target
 from ._session import PING_TIMEOUT, PORT_HINT, PROBE_DELAY, Exchange
 from ._types import Ring
@@ -108,6 +109,7 @@ class Pool:
         self._next_refresh = monotonic() + REFRESH_INTERVAL
         # The cluster ID from the first connection. A node at the same address may later belong to another cluster.
         self._cluster: int | None = None
+        self._resolved_seeds: list[Address] | None = None
 
     async def checkout(
         self,
@@ -532,8 +534,21 @@ class Pool:
         await self._backend.exchange({connection: exchange})
         rtt = min(monotonic() - sent_at, connection.session.connect_time)
         if isinstance(ring := exchange.responses[0], Ring):
+            if self._config.token and not self._config.tls and is_local(connection.endpoint.ip):
+                ring = restrict(ring, await self._resolve_seeds())
             with self._mutex:
                 self.router.on_ring(ring, target_of(connection).node, rtt)
+
+    async def _resolve_seeds(self) -> list[Address]:
+        """Returns the IP addresses of the seed nodes, leaving out the names that cannot be resolved."""
+        if self._resolved_seeds is None:
+            resolved: list[Address] = []
+            for seed in self._config.seeds:
+                with contextlib.suppress(OSError):
+                    ips = [seed.host] if seed.is_ip else await self._backend.resolve(seed)
+                    resolved += [Address(ip, seed.port) for ip in ips]
+            self._resolved_seeds = resolved
+        return self._resolved_seeds
 
 
 def _is_full(error: Error) -> bool:

@@ -94,6 +94,10 @@ impl SloopCodec {
         })
     }
 
+    pub(crate) fn has_token(&self) -> bool {
+        !self.token.as_bytes().is_empty()
+    }
+
     /// Starts a run, like [`driver::start`]. This method is not generic, so the event loop is compiled with the
     /// optimisation level of this crate rather than the caller's.
     ///

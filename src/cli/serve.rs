@@ -311,7 +311,8 @@ async fn start(
         cluster,
         ring,
         cores: node.cores,
-        hosts: config.hosts.as_slice().into(),
+        hosts: (!config.http.ip().to_canonical().is_loopback())
+            .then(|| config.hosts.iter().cloned().chain([config.name.to_string()]).collect()),
         listen,
         workers: node.handle(),
         clock: node.clock,

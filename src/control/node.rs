@@ -31,8 +31,8 @@ use super::timeseries::TimeSeries;
 #[derive(Clone)]
 pub struct NodeContext {
     pub name: Arc<str>,
-    /// Additional names that the HTTP API accepts in the `Host` header.
-    pub hosts: Arc<[String]>,
+    /// The names of this node that the HTTP API accepts in the `Host` header, or `None` if it listens on loopback.
+    pub hosts: Option<Arc<[String]>>,
     pub cluster: ClusterId,
     pub ring: Ring,
     pub cores: ShardMap,

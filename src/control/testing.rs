@@ -50,7 +50,7 @@ pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Accepte
     let ring = Ring::new(PARTITIONS);
     let node = NodeContext {
         name: "node-a".into(),
-        hosts: Arc::default(),
+        hosts: Some(Arc::default()),
         cluster: CLUSTER,
         ring,
         cores: CORES,

@@ -158,9 +158,8 @@ impl AppState {
         let access = authenticator.authenticate_http(bearer_token(request.headers()).unwrap_or_default(), path)?;
         if authenticator.is_open() {
             // If access tokens are required, DNS rebinding is harmless, because the attacker's page has no token.
-            let names = self.node.hosts.iter().map(String::as_str);
-            let names = names.chain([&*self.node.name]);
-            check_host(header_text(request.headers(), HOST), names.clone())?;
+            let names = self.node.hosts.as_deref();
+            check_host(header_text(request.headers(), HOST), names)?;
             if request.headers().contains_key(REQUESTED_WITH) {
                 // Check `Origin` too, because a proxy may have rewritten a `Host` that contained the attacker's name.
                 let origin = header_text(request.headers(), ORIGIN);
@@ -226,7 +225,7 @@ pub(super) fn bearer_token(headers: &HeaderMap) -> Option<&[u8]> {
 }
 
 /// Suffixes that nobody can register on the internet. Kubernetes services end in `.cluster.local`.
-const PRIVATE_DOMAINS: [&str; 3] = [".localhost", ".local", ".internal"];
+const PRIVATE_DOMAINS: [&str; 2] = [".local", ".internal"];
 
 /// A header that the dashboard sends. A cross-origin page could only send it after a CORS preflight, which nodes never
 /// grant, so it proves that a request is same-origin even if a proxy has rewritten `Host`.
@@ -246,15 +245,19 @@ fn check_origin(method: &Method, headers: &HeaderMap) -> Result<()> {
     }
 }
 
-/// Rejects a host name that is not in `names` and that an attacker could control.
-fn check_host<'a>(host: Option<String>, mut names: impl Iterator<Item = &'a str>) -> Result<()> {
+/// Rejects a host name that an attacker could control. `names` is `None` for a node on loopback, which must also keep
+/// out the local network. That can answer for any name but `localhost`, through mDNS, LLMNR or its own name server.
+fn check_host(host: Option<String>, names: Option<&[String]>) -> Result<()> {
     let Some(host) = host else { return Ok(()) };
     let authority = host.parse::<Authority>().ok();
     let name = authority.as_ref().map_or(&*host, |authority| authority.host()).trim_end_matches('.');
+    let name = name.to_ascii_lowercase();
     let is_address = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-    let is_private =
-        !name.contains('.') || PRIVATE_DOMAINS.iter().any(|domain| name.to_ascii_lowercase().ends_with(domain));
-    if is_address || is_private || names.any(|allowed| allowed.eq_ignore_ascii_case(name)) {
+    if host.is_empty() || is_address || name == "localhost" || name.ends_with(".localhost") {
+        return Ok(());
+    }
+    let is_private = !name.contains('.') || PRIVATE_DOMAINS.iter().any(|domain| name.ends_with(domain));
+    if names.is_some_and(|names| is_private || names.iter().any(|allowed| allowed.eq_ignore_ascii_case(&name))) {
         return Ok(());
     }
     Err(ApiError::UnknownHost { host })
@@ -270,13 +273,25 @@ mod tests {
 
     #[test]
     fn only_unknown_public_host_names_are_rejected() {
-        let check = |host: &str| check_host(Some(host.to_owned()), ["alder.example.com"].into_iter());
+        let check = |host: &str| check_host(Some(host.to_owned()), Some(&["alder.example.com".to_owned()]));
         for allowed in ["", "localhost:7601", "alder", "10.0.0.5", "[::1]:7601", "Alder.Example.com.", "n.x.LOCAL:1"] {
             assert_eq!(check(allowed), Ok(()), "{allowed:?}");
         }
         for other in ["example.com", "10.0.0.5.example.com:7601", "local.com", "alder@example.com", "1.2.3"] {
             assert_eq!(check(other), Err(ApiError::UnknownHost { host: other.to_owned() }));
         }
-        assert_eq!(check_host(None, std::iter::empty()), Ok(()), "browsers always send Host");
+        assert_eq!(check_host(None, None), Ok(()), "browsers always send Host");
+    }
+
+    #[test]
+    fn node_on_loopback_rejects_the_names_of_the_local_network() {
+        let check = |host: &str| check_host(Some(host.to_owned()), None);
+        for allowed in ["localhost:7601", "LocalHost.", "sloop.localhost:1", "127.0.0.1:7601", "[::1]:7601"] {
+            assert_eq!(check(allowed), Ok(()), "{allowed}");
+        }
+        for other in ["printer.local:7601", "wpad", "n1:7601", "nas.internal", "router.lan", "localhost.local", "null"]
+        {
+            assert_eq!(check(other), Err(ApiError::UnknownHost { host: other.to_owned() }));
+        }
     }
 }

@@ -41,7 +41,7 @@ pub(super) enum ApiError {
     ReadOnlyKey { reason: &'static str },
     #[error("cross-origin request from {origin} to {host} rejected. A reverse proxy must forward the Host header")]
     CrossOrigin { origin: String, host: String },
-    #[error("unrecognised host {host}: use the node's address, \"localhost\" or its host name, or set a token")]
+    #[error("unrecognised host {host}: use the node's IP address or \"localhost\", or set a token")]
     UnknownHost { host: String },
     #[error("the node is already building a Merkle tree: try again later")]
     Busy,

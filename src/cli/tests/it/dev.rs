@@ -178,7 +178,7 @@ fn dev_cluster_survives_node_failure_and_restart() {
     let n2_http = SocketAddr::from(([127, 0, 0, 1], base + 11));
     let mut first = None;
     eventually("n2 responds", || {
-        first = try_exchange(n2_http, b"GET /kv/k3 HTTP/1.1\r\nHost: n2\r\nConnection: close\r\n\r\n");
+        first = try_exchange(n2_http, b"GET /kv/k3 HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
         first.is_some()
     });
     let first = first.unwrap().json();

@@ -104,7 +104,10 @@ fn cross_origin_requests_are_rejected() {
     assert_eq!(proxied("http://10.0.0.9:8080").status, 200);
     assert_error(&proxied("http://attacker.example:8080"), 403, "attacker.example");
     assert_error(&proxied("null"), 403, "null");
-    for host in ["localhost", "127.0.0.1", "[::1]", "N1.example.com", "sloop", "sloop-0.sloop.svc.cluster.local"] {
+    for host in ["printer.local", "wpad", "n1.example.com"] {
+        assert_error(&admin_request(&format!("Host: {host}:{port}\r\n")), 403, host);
+    }
+    for host in ["localhost", "127.0.0.1", "[::1]"] {
         let own = format!("{host}:{port}");
         assert_eq!(admin_request(&format!("Host: {own}\r\nOrigin: http://{own}\r\n")).status, 200, "{host}");
         assert_eq!(admin_request(&format!("Host: {own}\r\n")).status, 200, "{host}");
@@ -123,13 +126,13 @@ fn request_beside_idle_connections(timing: Timing) {
     let unused: Vec<TcpStream> = (0..300).map(|_| connect(node.http, timing)).collect();
     let used = (0..600).map(|_| {
         let mut socket = connect(node.http, timing);
-        socket.write_all(b"GET /admin/info HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
+        socket.write_all(b"GET /admin/info HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
         assert_eq!(status(&mut socket), "HTTP/1.1 200");
         socket
     });
     let used: Vec<TcpStream> = used.collect();
-    assert_eq!(status_of(node.http, "GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n", timing), "HTTP/1.1 200");
-    let put = "PUT /kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello";
+    assert_eq!(status_of(node.http, "GET /health/live HTTP/1.1\r\nHost: localhost\r\n\r\n", timing), "HTTP/1.1 200");
+    let put = "PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\nhello";
     assert_eq!(status_of(node.http, put, timing), "HTTP/1.1 200");
     drop((unused, used));
 }
@@ -146,7 +149,8 @@ fn serve_a_thousand_clients(timing: Timing) {
     let mut clients: Vec<TcpStream> = (0..1_000).map(|_| connect(node.http, timing)).collect();
     // On a busy machine, the last requests wait for longer than the default timeout.
     let query = if timing == Timing::Checked { "" } else { "?deadline_ms=60000" };
-    let put = format!("PUT /kv/k{query} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 5\r\n\r\nhello");
+    let put =
+        format!("PUT /kv/k{query} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: 5\r\n\r\nhello");
     for client in &mut clients {
         client.write_all(put.as_bytes()).unwrap();
     }
@@ -165,14 +169,14 @@ fn check_health_while_busy(timing: Timing) {
     let node = NodeBuilder::new().start();
     let uploads: Vec<TcpStream> =
         (0..520).map(|_| stalled_upload(node.http, "Content-Length: 9", b"", timing)).collect();
-    assert_eq!(status_of(node.http, "GET /health/ready HTTP/1.1\r\nHost: a\r\n\r\n", timing), "HTTP/1.1 200");
+    assert_eq!(status_of(node.http, "GET /health/ready HTTP/1.1\r\nHost: localhost\r\n\r\n", timing), "HTTP/1.1 200");
     drop(uploads);
 }
 
 /// Starts an upload that stalls after the bytes in `sent`.
 fn stalled_upload(address: SocketAddr, length: &str, sent: &[u8], timing: Timing) -> TcpStream {
     let mut socket = connect(address, timing);
-    let head = format!("PUT /kv/stalled HTTP/1.1\r\nHost: a\r\nContent-Type: {}\r\n{length}\r\n\r\n", RAW.1);
+    let head = format!("PUT /kv/stalled HTTP/1.1\r\nHost: localhost\r\nContent-Type: {}\r\n{length}\r\n\r\n", RAW.1);
     socket.write_all(&[head.as_bytes(), sent].concat()).unwrap();
     socket
 }
@@ -203,8 +207,8 @@ fn half_closed_connection_gets_a_response() {
 
 fn request_and_half_close(timing: Timing) {
     let node = NodeBuilder::new().start();
-    let put = b"PUT /kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello";
-    for request in [put.as_slice(), b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n"] {
+    let put = b"PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\nhello";
+    for request in [put.as_slice(), b"GET /health/live HTTP/1.1\r\nHost: localhost\r\n\r\n"] {
         let mut socket = connect(node.http, timing);
         socket.write_all(request).unwrap();
         socket.shutdown(Shutdown::Write).unwrap();
@@ -227,7 +231,7 @@ fn idle_connection_is_closed_on_time() {
 #[expect(clippy::disallowed_methods, reason = "the test measures how long a connection lasts")]
 fn wait_for_idle_timeout(timing: Timing) {
     let node = NodeBuilder::new().start_with(&["--cores", "1", "--http-idle-timeout", "700ms"]);
-    for request in ["", "GET /admin/info HTTP/1.1\r\nHost: a\r\n\r\n"] {
+    for request in ["", "GET /admin/info HTTP/1.1\r\nHost: localhost\r\n\r\n"] {
         let started = Instant::now();
         let mut socket = connect(node.http, timing);
         socket.write_all(request.as_bytes()).unwrap();
@@ -252,7 +256,7 @@ fn send_oversized_bodies(timing: Timing) {
     for (token, expected) in [("secret", "HTTP/1.1 413"), ("wrong", "HTTP/1.1 401")] {
         let mut socket = connect(node.http, timing);
         let head = format!(
-            "PUT /kv/k HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {token}\r\nContent-Length: {}\r\n\r\n",
+            "PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\nContent-Length: {}\r\n\r\n",
             body.len()
         );
         socket.write_all(head.as_bytes()).unwrap();
@@ -316,8 +320,9 @@ fn curl_can_put_without_content_type() {
 #[test]
 fn expect_100_continue_precedes_chunked_body() {
     let node = NodeBuilder::new().start();
-    let head =
-        |path| format!("PUT {path} HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n");
+    let head = |path| {
+        format!("PUT {path} HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n")
+    };
     assert_eq!(status_of(node.http, &head("/kv/k?w=0"), Timing::Unchecked), "HTTP/1.1 400");
 
     let mut socket = connect(node.http, Timing::Unchecked);
@@ -359,7 +364,7 @@ fn content_encoding_is_rejected() {
         assert_eq!(rejected.headers["accept-encoding"], "identity");
     }
     assert_error(&node.request("PUT", "/kv/k", &[RAW, ("Content-Range", "bytes 5-6/7")], b"ab"), 400, "Range");
-    let head = "PUT /kv/k HTTP/1.1\r\nHost: a\r\nConnection: close\r\nTransfer-Encoding: gzip, chunked\r\n\r\n";
+    let head = "PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nTransfer-Encoding: gzip, chunked\r\n\r\n";
     assert_error(&exchange(node.http, format!("{head}1\r\nx\r\n0\r\n\r\n").as_bytes()), 415, "gzip");
     assert_eq!(node.get("/kv/k").status, 404);
     assert_eq!(node.request("PUT", "/kv/k", &[RAW, ("Content-Encoding", "identity")], b"v").status, 200);

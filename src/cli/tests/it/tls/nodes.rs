@@ -67,7 +67,7 @@ fn tls_required_cluster_rejects_plaintext() {
 
     let plain = first.run(&["get", "k"]).error();
     assert!(plain.contains("accepts only TLS"), "{plain}");
-    assert_eq!(exchange(first.http, b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n").status, 426);
+    assert_eq!(exchange(first.http, b"GET /health/live HTTP/1.1\r\nHost: localhost\r\n\r\n").status, 426);
     let outsider = NodeBuilder::new().spawn(([127, 0, 0, 1], 0).into(), &flags("n3", &join, &[]));
     outsider.wait_for_log("accepts only TLS");
     let output = status(&first);

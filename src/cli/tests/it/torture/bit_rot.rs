@@ -86,7 +86,7 @@ impl Dataset {
             }
         }
         // A listing reads the tree in order. It may fail, but the node must keep running.
-        crate::harness::try_exchange(node.http, b"GET /kv/ HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
+        crate::harness::try_exchange(node.http, b"GET /kv/ HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
         match (node.is_running(), read_error) {
             (false, _) => Effect::Wrong(format!("the node exited: {}", node.kill().stderr)),
             (true, Some(error)) => {

@@ -32,7 +32,7 @@ const MIB: usize = 1_024 * 1_024;
 const TOKENS: [(&str, &str); 4] =
     [("app", "read,write,admin"), ("monitor", "metrics"), ("reader", "read"), ("writer", "write")];
 
-const HEALTH_CHECK: &[u8] = b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n";
+const HEALTH_CHECK: &[u8] = b"GET /health/live HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
 /// Starts a node with one core, 256 MiB and [`TOKENS`].
 fn start(flags: &[&str]) -> TestNode {
@@ -140,7 +140,7 @@ async fn send(address: SocketAddr, bytes: &[u8]) -> TcpStream {
 /// Returns the head of an HTTP request with a raw body of `length` bytes.
 fn head(method_and_path: &str, token: &str, length: usize) -> Vec<u8> {
     let raw = "Content-Type: application/octet-stream\r\nAccept: application/octet-stream";
-    let headers = format!("Host: a\r\nAuthorization: Bearer {token}\r\n{raw}\r\nContent-Length: {length}");
+    let headers = format!("Host: localhost\r\nAuthorization: Bearer {token}\r\n{raw}\r\nContent-Length: {length}");
     format!("{method_and_path} HTTP/1.1\r\n{headers}\r\n\r\n").into_bytes()
 }
 
@@ -223,7 +223,7 @@ fn slow_uploads_do_not_block_other_tokens() {
 #[test]
 fn stalled_headers_do_not_block_complete_request() {
     let node = start(&[]);
-    let incomplete = [b"GET /health/live HTTP/1.1\r\nHost: a\r\nX: ".as_slice(), &[b'x'; 20_000]].concat();
+    let incomplete = [b"GET /health/live HTTP/1.1\r\nHost: localhost\r\nX: ".as_slice(), &[b'x'; 20_000]].concat();
     run(async {
         let mut attackers = JoinSet::new();
         for _ in 0..64 {

@@ -270,22 +270,23 @@ pub(super) fn valid_http_requests() -> Vec<Vec<u8>> {
     let body = r#"{"valueBase64":"dmFsdWU=","nodeId":"n","opId":"op","context":"none"}"#;
     let with_body = |method: &str, path: &str, headers: &str, body: &str| {
         let length = body.len();
-        format!("{method} {path} HTTP/1.1\r\nHost: a\r\nContent-Length: {length}\r\n{headers}\r\n{body}").into_bytes()
+        format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n{headers}\r\n{body}")
+            .into_bytes()
     };
     let raw = "Content-Type: application/octet-stream\r\nX-Sloop-Op-Id: op\r\nX-Sloop-Context: none\r\n";
-    let chunked = "PUT /kv/c HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
+    let chunked = "PUT /kv/c HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n";
     vec![
         with_body("PUT", "/kv/a", "Content-Type: application/json\r\n", body),
         with_body("PUT", "/kv/a%20b?w=1&deadline_ms=1000&consistency=strict&retry=true", raw, "bytes"),
         with_body("DELETE", "/kv/a", "", r#"{"nodeId":"n","opId":"op"}"#),
         format!("{chunked}{:x}\r\n{body}\r\n0\r\n\r\n", body.len()).into_bytes(),
-        b"GET /kv/a?r=1 HTTP/1.1\r\nHost: a\r\nX-Deadline-Ms: 1000\r\nAccept: application/octet-stream\r\n\r\n"
+        b"GET /kv/a?r=1 HTTP/1.1\r\nHost: localhost\r\nX-Deadline-Ms: 1000\r\nAccept: application/octet-stream\r\n\r\n"
             .to_vec(),
-        b"GET /debug/siblings/a HTTP/1.1\r\nHost: a\r\n\r\n".to_vec(),
-        b"GET /admin/anti-entropy/merkle-snapshot?startToken=-9&endToken=9&leafCount=16 HTTP/1.1\r\nHost: a\r\n\r\n"
+        b"GET /debug/siblings/a HTTP/1.1\r\nHost: localhost\r\n\r\n".to_vec(),
+        b"GET /admin/anti-entropy/merkle-snapshot?startToken=-9&endToken=9&leafCount=16 HTTP/1.1\r\nHost: localhost\r\n\r\n"
             .to_vec(),
-        b"GET /admin/info HTTP/1.1\r\nHost: a\r\n\r\nGET /metrics HTTP/1.1\r\nHost: a\r\n\r\n".to_vec(),
-        b"GET /health/ready HTTP/1.0\r\nHost: a\r\nConnection: keep-alive\r\n\r\n".to_vec(),
+        b"GET /admin/info HTTP/1.1\r\nHost: localhost\r\n\r\nGET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n".to_vec(),
+        b"GET /health/ready HTTP/1.0\r\nHost: localhost\r\nConnection: keep-alive\r\n\r\n".to_vec(),
     ]
 }
 

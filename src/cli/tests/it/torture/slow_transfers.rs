@@ -55,10 +55,10 @@ impl Port {
         let binary = |request| [client_handshake(""), frames(&request, 1)].concat();
         match (self, direction) {
             (Port::Http, Direction::Download) => {
-                format!("GET /kv/large HTTP/1.1\r\nHost: a\r\nAccept: {RAW}\r\n\r\n").into()
+                format!("GET /kv/large HTTP/1.1\r\nHost: localhost\r\nAccept: {RAW}\r\n\r\n").into()
             }
             (Port::Http, Direction::Upload) => {
-                let headers = format!("Host: a\r\nContent-Type: {RAW}\r\nContent-Length: {LARGE_BYTES}");
+                let headers = format!("Host: localhost\r\nContent-Type: {RAW}\r\nContent-Length: {LARGE_BYTES}");
                 format!("PUT /kv/large HTTP/1.1\r\n{headers}\r\n\r\n{value}").into()
             }
             (Port::Redis, Direction::Download) => "*2\r\n$3\r\nGET\r\n$5\r\nlarge\r\n".into(),

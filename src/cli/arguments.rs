@@ -45,7 +45,6 @@ pub(super) fn parse<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> R
         }
         ["add", ..] => return T::from_args(&["sloop"], &escape_negative_number(words)),
         ["backup", ..] => return T::from_args(&["sloop"], &escape_dash(resolve_command::<T>(words)?)),
-        ["import", ..] => return T::from_args(&["sloop"], &words).map_err(|exit| hide_urls(exit, &words)),
         _ => return T::from_args(&["sloop"], &resolve_command::<T>(words)?),
     };
     Err(EarlyExit { output, status: Ok(()) })
@@ -146,14 +145,6 @@ fn escape_dash(mut words: Vec<&str>) -> Vec<&str> {
         words.extend(["--", "-"]);
     }
     words
-}
-
-/// Removes the words that may be URLs with a password from an error, in which argh repeats them.
-fn hide_urls(mut exit: EarlyExit, words: &[&str]) -> EarlyExit {
-    for word in words.iter().filter(|word| word.contains("://") || word.contains('@')) {
-        exit.output = exit.output.replace(word, "(a URL)");
-    }
-    exit
 }
 
 fn is_option(word: &str) -> bool {

@@ -13,6 +13,7 @@ mod man;
 mod files;
 mod secret;
 mod token;
+mod redact;
 mod options;
 mod format;
 mod signals;

@@ -20,6 +20,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, reload};
 
 use super::config::{Config, LogFormat};
+use super::redact::redact;
 use super::terminal::{self, escape};
 
 /// Capacity of the queue. If the node logs faster than standard error accepts lines, the excess is dropped.
@@ -150,10 +151,10 @@ pub(super) fn announce(line: &str) {
     }
 }
 
-/// Prints the fatal error of the process to standard error, with error priority under journald. A failure to print is
-/// ignored, because there is nowhere to report it.
+/// Prints the fatal error of the process to standard error, without secrets, and with error priority under journald. A
+/// failure to print is ignored, because there is nowhere to report it.
 pub(super) fn print_error(message: &str) {
-    let text = format!("sloop: {}\n", message.trim_end()).into_bytes();
+    let text = format!("sloop: {}\n", redact(message.trim_end())).into_bytes();
     let text = if is_journal(io::stderr()) { with_syslog_priority(&text, Level::ERROR) } else { text };
     let _ = terminal::stderr().write_all(&text);
 }

@@ -14,7 +14,7 @@ use super::command::{CliError, CommandOutput, print_stderr};
 use super::config::{Layers, acl};
 
 /// The prefix of every access token, which lets secret scanners recognise it.
-const TOKEN_PREFIX: &str = "sloop_";
+pub(super) const TOKEN_PREFIX: &str = "sloop_";
 
 /// The header of a new ACL file.
 const HEADER: &str = "\

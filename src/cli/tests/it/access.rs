@@ -187,3 +187,23 @@ fn logs_escape_untrusted_text() {
     let log = builder.start_with(&ONE_CORE).terminate().stderr;
     assert!(log.contains("SLOOP_\\u202e\\r\n    ERROR"), "{log:?}");
 }
+
+#[test]
+fn errors_do_not_repeat_secrets() {
+    for line in [
+        "get k --addr redis://:hunter2@127.0.0.1:1",
+        "cluster status --http https://ada:hunter2@127.0.0.1:1",
+        "load redis://:hunter2@127.0.0.1:1",
+        "backup restore redis://:hunter2@127.0.0.1:1",
+        "import a redis://:hunter2@127.0.0.1:1",
+        "get k --token hunter2 --token=hunter2",
+        "config check --cluster-secret hunter2 --cluster-secret hunter2",
+        "config check --name --token hunter2",
+        "config check --join redis://:hunter2,hunter2@127.0.0.1:1",
+        "redis://:hunter2@127.0.0.1:1",
+    ] {
+        let finished = crate::command::sloop(&Vec::from_iter(line.split(' '))).run();
+        let error = &finished.expect_code(2).stderr;
+        assert!(error.contains("***") && !error.contains("hunter2"), "{line}: {error}");
+    }
+}

@@ -1,0 +1,145 @@
+//! Hides secrets in error messages, which often repeat what the user has typed, and end up in logs and bug reports.
+
+use super::token::TOKEN_PREFIX;
+
+const HIDDEN: &str = "***";
+
+/// The endings of the names of options, variables and URL parameters whose values are secrets.
+const SECRET_NAMES: [&str; 5] = ["token", "secret", "password", "pass", "auth"];
+
+/// The words that are followed by an address.
+const BEFORE_ADDRESS: [&str; 7] = ["import", "--addr", "--http", "--join", "--listen", "--redis", "--advertise"];
+
+/// Number of hexadecimal digits from which a word with [`TOKEN_PREFIX`] counts as a token.
+const MIN_TOKEN_DIGITS: usize = 32;
+
+/// Returns `message` without the secrets in the arguments and settings of this process.
+pub(super) fn redact(message: &str) -> String {
+    let settings = std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"SLOOP_"));
+    let words = std::env::args_os().skip(1).chain(settings.map(|(_, value)| value));
+    let words = words.map(|word| word.into_string().unwrap_or_else(|word| escape_bytes(word.as_encoded_bytes())));
+    redact_words(message, &Vec::from_iter(words))
+}
+
+fn redact_words(message: &str, words: &[String]) -> String {
+    let mut text = message.to_owned();
+    let mut previous = "";
+    for word in words {
+        let (option, value) = match word.split_once('=') {
+            Some((option, value)) if option.starts_with("--") => (option, value),
+            _ => (previous, word.as_str()),
+        };
+        if option.starts_with('-') && is_secret_name(option) {
+            // A secret may be an ordinary word, so it is hidden only where the parser of arguments repeats it.
+            for (before, after) in [("'", "'"), ("\"", "\""), ("argument: ", "")] {
+                hide(&mut text, before, value, after);
+            }
+        }
+        hide_credentials(&mut text, value, BEFORE_ADDRESS.contains(&option));
+        for (name, value) in word.split(['?', '&']).filter_map(|pair| pair.split_once('=')) {
+            if is_secret_name(name) {
+                hide(&mut text, &format!("{name}="), value, "");
+            }
+        }
+        previous = word;
+    }
+    // The rest may come from a file.
+    for word in message.split_whitespace() {
+        // The advice on how to write a URL has no secret.
+        if word.contains("://") && !word.contains("PASSWORD@HOST") {
+            hide_credentials(&mut text, word, true);
+        }
+        for rest in word.split(TOKEN_PREFIX).skip(1) {
+            let digits = rest.bytes().take_while(u8::is_ascii_hexdigit).count();
+            if digits >= MIN_TOKEN_DIGITS {
+                hide(&mut text, TOKEN_PREFIX, &rest[..digits], "");
+            }
+        }
+    }
+    text
+}
+
+fn is_secret_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    SECRET_NAMES.iter().any(|ending| name.ends_with(ending))
+}
+
+/// Hides the user name and password of a word, if it is an address. A key such as `user:ada@example.com` is not.
+fn hide_credentials(text: &mut String, word: &str, is_address: bool) {
+    let Some((before, host)) = word.rsplit_once('@') else { return };
+    let credentials = match before.split_once("://") {
+        Some((_scheme, credentials)) => credentials,
+        None if is_address || before.starts_with(':') || (before.contains(':') && host.contains(':')) => before,
+        None => return,
+    };
+    hide(text, "", credentials, "@");
+    // A list of addresses is split at commas, even those in a password.
+    if credentials.contains(',') {
+        for part in credentials.split(',') {
+            hide(text, "", part.trim(), "");
+        }
+    }
+}
+
+/// Hides a secret wherever it stands between `before` and `after`, as it is or escaped.
+fn hide(text: &mut String, before: &str, secret: &str, after: &str) {
+    if secret.is_empty() {
+        return;
+    }
+    let quoted = format!("{secret:?}");
+    for form in [secret, &quoted[1..quoted.len() - 1], &escape_bytes(secret.as_bytes())] {
+        *text = text.replace(&format!("{before}{form}{after}"), &format!("{before}{HIDDEN}{after}"));
+    }
+}
+
+fn escape_bytes(bytes: &[u8]) -> String {
+    bytes.escape_ascii().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn redacted(message: &str, words: &[&str]) -> String {
+        redact_words(message, &Vec::from_iter(words.iter().map(|word| (*word).to_owned())))
+    }
+
+    #[test]
+    fn credentials_of_an_address_are_hidden() {
+        for (word, expected) in [
+            ("redis://:hunter2@db:6379/0", "redis://***@db:6379/0"),
+            ("rediss://ada:hu/nt@er 2\"@db", "rediss://***@db"),
+            ("https://hunter2@db", "https://***@db"),
+            ("ada:hunter2@db:6379", "***@db:6379"),
+            (":hunter2@db", "***@db"),
+            ("redis://db?db=1&password=hunter2", "redis://db?db=1&password=***"),
+            ("SLOOP_TOKEN=hunter2", "SLOOP_TOKEN=***"),
+        ] {
+            let message = format!("cannot read {word} or {word:?}");
+            assert_eq!(redacted(&message, &["load", word]), format!("cannot read {expected} or {expected:?}"));
+        }
+        assert_eq!(redacted("--addr ada:pw@db: no port", &["--addr=ada:pw@db"]), "--addr ***@db: no port");
+        assert_eq!(
+            redacted("--addr redis://:hun: bad", &["--addr", "redis://:hun,ter2@db"]),
+            "--addr redis://***: bad"
+        );
+    }
+
+    #[test]
+    fn secrets_from_files_are_hidden() {
+        let message = format!("line 1: redis://:hunter2@db is not an address, and sloop_{} no name", "0f".repeat(32));
+        assert_eq!(redacted(&message, &[]), "line 1: redis://***@db is not an address, and sloop_*** no name");
+    }
+
+    #[test]
+    fn other_text_is_unchanged() {
+        for (message, words) in [
+            ("wrong token at 127.0.0.1", &["--token", "wrong", "--token=1"][..]),
+            ("user:ada@example.com has no value", &["get", "user:ada@example.com"]),
+            ("use redis://:PASSWORD@HOST, and watch sloop_backup_age", &[]),
+            ("cannot read 'secrets'", &["--token-file", "secrets"]),
+        ] {
+            assert_eq!(redacted(message, words), message);
+        }
+    }
+}

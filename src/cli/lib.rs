@@ -126,6 +126,11 @@ impl Command {
     }
 }
 
+/// Returns whether a command line that includes the program name starts a command of the user's.
+pub fn runs_user_command(mut arguments: impl Iterator<Item = OsString>) -> bool {
+    arguments.nth(1).is_some_and(|word| word == "lock" || word == supervisor::SUBCOMMAND)
+}
+
 /// Runs a command line that includes the program name, and returns the exit code.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let arguments = Vec::from_iter(arguments);

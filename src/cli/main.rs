@@ -3,6 +3,8 @@
 use std::ffi::c_long;
 use std::process::ExitCode;
 
+use rustix::thread::{disable_transparent_huge_pages, transparent_huge_pages_are_disabled};
+
 /// The allocator. During a memtable flush, the I/O thread frees entries that a worker allocated one by one. With
 /// glibc's arenas, that pattern causes lock contention and fragmentation.
 #[global_allocator]
@@ -17,12 +19,21 @@ const PURGE_DELAY_MS: c_long = 10;
 const RETAINED_FULL_PAGES: c_long = 0;
 
 fn configure_allocator() {
+    mimalloc::option_set(mimalloc::sys::mi_option_allow_thp, 0);
     mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, PURGE_DELAY_MS);
     mimalloc::option_set(mimalloc::sys::mi_option_page_full_retain, RETAINED_FULL_PAGES);
 }
 
 fn main() -> ExitCode {
+    // Transparent huge pages would take 25 MB more in each node, so they are disabled before the first allocation.
+    // Children inherit that, which a user's command must not. The allocator's own option could not be undone, because
+    // it takes effect before the previous setting can be read.
+    let has_disabled =
+        transparent_huge_pages_are_disabled() == Ok(false) && disable_transparent_huge_pages(true).is_ok();
     configure_allocator();
+    if has_disabled && sloop_cli::runs_user_command(std::env::args_os()) {
+        let _ = disable_transparent_huge_pages(false);
+    }
     sloop_cli::main(std::env::args_os())
 }
 

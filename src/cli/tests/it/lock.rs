@@ -134,3 +134,13 @@ fn waiter_may_start_before_the_cluster() {
     let _node = builder.start_with(&["--listen", &address]);
     Finished::wait(waiter).ok();
 }
+
+#[test]
+fn command_keeps_the_setting_for_huge_pages() {
+    let setting = |status: &str| status.lines().find(|line| line.starts_with("THP_enabled:")).unwrap().to_owned();
+    let status_of = |process: &str| std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
+    let node = NodeBuilder::new().start();
+    let locked = node.run(&["lock", "=job", "--", "cat", "/proc/self/status"]).ok();
+    assert_eq!(setting(&locked), setting(&status_of("self")));
+    assert_eq!(setting(&status_of(&node.pid().to_string())), "THP_enabled:\t0");
+}

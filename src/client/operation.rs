@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use sloop_wire::message::{
     Change, Delete, Edit, EditResult, Expiry, Get, Put, QuorumReport, ReadResult, Reply, Request, RequestOptions,
-    ServerError, Sibling, TouchCondition, WriteMode, WriteResult,
+    ServerError, Sibling, TouchCondition, WriteMode, WriteResult, hash,
 };
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
 
@@ -81,13 +81,21 @@ impl Client {
     /// Writes a value of up to 10 MiB. By default this is a blind write, which replaces all of the key's values, even
     /// ones that you have not read. Add [`Operation::context`] to replace only what you have read, or use
     /// [`Client::update`] for a read-modify-write.
+    ///
+    /// The value of a linearizable key must not begin with the bytes `\xffsloop`, which mark a hash.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Operation<WriteResult> {
         let put = |key| {
             let value = Value::new(value)?;
-            let options = RequestOptions::default();
-            Ok(Request::Put(Put { key, value, mode: WriteMode::Blind, operation: None, options }))
+            hash::check_plain(&key, &value)?;
+            Ok(blind_put(key, value))
         };
         Operation::new(self, key, put, parse_write)
+    }
+
+    /// Like [`Client::put`], for a value in its stored form, which may be a hash or another Redis type.
+    #[doc(hidden)]
+    pub fn put_encoded(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Operation<WriteResult> {
+        Operation::new(self, key, |key| Ok(blind_put(key, Value::new(value)?)), parse_write)
     }
 
     /// Deletes all of a key's values by writing a tombstone. Deleting an absent key succeeds.
@@ -427,6 +435,10 @@ impl<T: 'static> IntoFuture for Operation<T> {
             parse_reply(key, client.request(request).await?)
         })
     }
+}
+
+fn blind_put(key: Key, value: Value) -> Request {
+    Request::Put(Put { key, value, mode: WriteMode::Blind, operation: None, options: RequestOptions::default() })
 }
 
 fn parse_read(key: Key, reply: Reply) -> Result<Entry> {

@@ -112,7 +112,7 @@ async fn write(client: &Client, entry: &Entry, values: &[SavedValue]) -> Result<
 }
 
 fn put(client: &Client, key: &Key, saved: &SavedValue) -> Operation<WriteResult> {
-    let put = client.put(key, saved.value.clone());
+    let put = client.put_encoded(key, saved.value.clone());
     match saved.expires_at {
         Some(time) => put.expires_at(UNIX_EPOCH + Duration::from_millis(time.0)),
         None => put,

@@ -105,9 +105,25 @@ async fn patch_of_a_linearizable_key_takes_conditions() {
 }
 
 #[tokio::test]
+async fn bytes_cannot_pass_for_fields() {
+    let (_node, client) = start_node().await;
+    let hash = &b"\xffsloop*2\r\n$5\r\nadmin\r\n$1\r\n1\r\n"[..];
+    for value in [hash, b"\xffsloopz"] {
+        let error = client.put("=k", value).await.unwrap_err();
+        assert!(error.to_string().contains("cannot begin with") && !error.may_have_written(), "{error}");
+    }
+    assert!(client.get("=k").await.unwrap().latest().is_none());
+    for (key, value) in [("ordinary", hash.to_vec()), ("=escaped", [b"\xffsloop", hash].concat())] {
+        client.put(key, value.clone()).await.unwrap();
+        let entry = client.get(key).await.unwrap();
+        assert!(entry.fields().is_empty() && *entry.value().unwrap().unwrap() == value);
+    }
+}
+
+#[tokio::test]
 async fn patch_of_a_name_that_a_put_has_stored_twice_is_visible() {
     let (_node, client) = start_node().await;
-    client.put("=k", &b"\xffsloop*4\r\n$1\r\na\r\n$1\r\n1\r\n$1\r\na\r\n$1\r\n2\r\n"[..]).await.unwrap();
+    client.put_encoded("=k", &b"\xffsloop*4\r\n$1\r\na\r\n$1\r\n1\r\n$1\r\na\r\n$1\r\n2\r\n"[..]).await.unwrap();
     client.patch("=k", Patch::new().set("a", "new")).await.unwrap();
     assert_eq!(client.get("=k").await.unwrap().fields()["a"], "new");
 }

@@ -13,6 +13,7 @@ use sloop_replication::quorum::Quorums;
 use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::message::{
     Delete, Get, ListKeys, Page, Put, ReadResult, Reply, Request, RequestOptions, ServerError, VersionList, WriteMode,
+    hash,
 };
 use sloop_wire::pager::{Cursor, CursorError, Pager};
 use sloop_wire::request::MAX_PAGE_LIMIT;
@@ -127,6 +128,9 @@ pub(super) async fn local_versions(state: &AppState, requester: &Requester, key:
 }
 
 pub(super) async fn write(state: &AppState, requester: &Requester, headers: &HeaderMap, request: Request) -> Result {
+    if let Request::Put(Put { key, value, .. }) = &request {
+        hash::check_plain(key, value)?;
+    }
     let tombstone = matches!(request, Request::Delete(_));
     let tagged = matches!(request, Request::Put(_) | Request::Edit(_)).then(|| negotiate(headers));
     match send_write(state, requester, request).await? {

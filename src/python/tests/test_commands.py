@@ -353,7 +353,7 @@ def test_ttl_of_a_patch_belongs_to_the_key(client, key):
     wait_until(lambda: not client.get(key))
 
 
-def test_patch_of_a_linearizable_key_takes_conditions(client):
+def test_patch_of_a_linearizable_key_takes_conditions(client, monkeypatch):
     key, fields = "=patched", {b"z": b"\r\n" * 100, b"\xff" * 300: b"", b"": b"1"}
     client.delete(key)
     with pytest.raises(sloop.PreconditionFailed, match="has no value"):
@@ -369,12 +369,24 @@ def test_patch_of_a_linearizable_key_takes_conditions(client):
             client.patch(key, remove=["z"], **condition)
     assert client.patch(key, ttl=math.inf).expires_at is None
     assert client.patch(key, remove=fields).revision == 0
+    monkeypatch.setattr("sloop._commands.MARKER", b"\0")
     for other in [entry.value + b"!", entry.value[:-1], b"text"]:
         client.put(key, other)
         assert client.get(key).fields == {}
 
 
-def test_patch_of_a_name_that_a_put_has_stored_twice_is_visible(client):
+def test_bytes_cannot_pass_for_fields(client, key):
+    value = b"\xffsloop*2\r\n$5\r\nadmin\r\n$1\r\n1\r\n"
+    with pytest.raises(sloop.ArgumentError, match="cannot begin with"):
+        client.put(f"={key}", value)
+    assert not client.get(f"={key}")
+    for name, allowed in [(key, value), (f"={key}", b"\xffsloop" + value)]:
+        client.put(name, allowed)
+        assert (client.get(name).value, client.get(name).fields) == (allowed, {})
+
+
+def test_patch_of_a_name_that_a_put_has_stored_twice_is_visible(client, monkeypatch):
+    monkeypatch.setattr("sloop._commands.MARKER", b"\0")
     client.put("=twice", b"\xffsloop*4\r\n$1\r\na\r\n$1\r\n1\r\n$1\r\na\r\n$1\r\n2\r\n")
     client.patch("=twice", set={"a": "new"})
     assert client.get("=twice").fields == {b"a": b"new"}

@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{EditError, parse_integer};
+use super::{EditError, ServerError, parse_integer};
 use crate::limits::{MAX_HASH_FIELDS, MAX_VALUE_BYTES};
-use crate::types::Value;
+use crate::types::{Key, Value};
 
 /// The start of every value that has a Redis type other than string. No UTF-8 text begins like this.
 pub const MARKER: &[u8] = b"\xffsloop";
@@ -21,6 +21,20 @@ pub type Field<'a> = [&'a [u8]; 2];
 
 /// The fields of a hash, in the order of their creation.
 pub type Hash<'a> = Vec<Field<'a>>;
+
+/// Checks that an application's bytes would be read back as such. A second [`MARKER`] escapes the first.
+///
+/// # Errors
+/// [`ServerError::Malformed`] if the key is linearizable, and the value would pass for a hash or another Redis type.
+#[inline]
+pub fn check_plain(key: &Key, value: &Value) -> Result<(), ServerError> {
+    if key.is_linearizable() && value.as_bytes().strip_prefix(MARKER).is_some_and(|rest| !rest.starts_with(MARKER)) {
+        let reason = "the value of a = key cannot begin with the bytes \\xffsloop, which mark a hash or another Redis \
+                      type: write fields with a patch, or put a byte of your own in front";
+        return Err(ServerError::Malformed { reason: reason.to_owned() });
+    }
+    Ok(())
+}
 
 /// Returns the number of fields and their encoding, or `None` if the value does not start like a hash.
 #[inline]

@@ -15,6 +15,11 @@ async fn store(server: &TestServer, key: &str, value: &'static [u8], headers: &[
     response.json()
 }
 
+/// Stores [`HASH`], which only a patch can.
+async fn store_hash(server: &TestServer, key: &str) -> Json {
+    server.send(Method::PATCH, &format!("/kv/{key}"), &[], r#"{"set": {"f": "v"}}"#).await.json()
+}
+
 async fn add_sibling(server: &TestServer, value: &'static [u8], ttl: &str) -> Json {
     store(server, "k", value, &[("x-sloop-context", "none"), ("x-sloop-ttl", ttl)]).await
 }
@@ -57,7 +62,7 @@ async fn fields_and_hashes_are_shown_but_not_overwritten() {
     let server = TestServer::start(None).await;
     store(&server, "k", b"value", &[]).await;
     server.send(Method::PATCH, "/kv/k", &[], r#"{"set": {"f": "v"}}"#).await;
-    let dot = store(&server, "=db15/h", HASH, &[]).await["dot"].clone();
+    let dot = store_hash(&server, "=db15/h").await["dot"].clone();
     for (key, reason) in [("k", "has fields"), ("=db15/h", "not a Redis string")] {
         let shown = server.get(&path(key)).await.json();
         let field = &shown["fields"][0];
@@ -82,9 +87,20 @@ async fn edited_string_does_not_become_a_hash() {
 }
 
 #[tokio::test]
+async fn bytes_of_a_put_or_an_edit_cannot_pass_for_fields() {
+    let server = TestServer::start(None).await;
+    store(&server, "=s", b"text", &[]).await;
+    let put = server.send(Method::PUT, "/kv/=s", &[("content-type", RAW)], HASH).await;
+    put.assert_error(StatusCode::BAD_REQUEST, "cannot begin with");
+    let edit = replacement(&server.get(&path("=s")).await.json(), HASH);
+    server.put(&path("=s"), &edit).await.assert_error(StatusCode::BAD_REQUEST, "cannot begin with");
+    assert_eq!(server.get("/kv/=s").await.json()["value"], "text");
+}
+
+#[tokio::test]
 async fn hash_is_patched_only_as_it_was_shown() {
     let server = TestServer::start(None).await;
-    store(&server, "=h", HASH, &[]).await;
+    store_hash(&server, "=h").await;
     let shown = server.get(&path("=h")).await.json();
     let patch = json!({"context": shown["context"], "setBase64": {"Zg==": "dw=="}, "namesInBase64": true});
     for status in [StatusCode::OK, StatusCode::PRECONDITION_FAILED] {

@@ -12,7 +12,7 @@ from typing import Any, Literal, get_args
 
 from . import _protocol as wire
 from ._arguments import to_bytes, to_int, to_key, to_seconds, to_timeout, wrong_type
-from ._hash import MAX_HASH_FIELDS
+from ._hash import MARKER, MAX_HASH_FIELDS
 from ._protocol import ChangedKeys, Page, Request, bytes16, bytes32
 from ._types import Data, Duration, EditResult, Entry, NodeInfo, Ring, VersionList, WriteMode, WriteResult
 from .errors import ArgumentError, ArgumentTypeError, PreconditionFailed
@@ -106,7 +106,14 @@ def put(
         PreconditionFailed: If a condition does not hold.
     """
     request: Request[WriteResult] = _for_write(wire.PUT, key, quorum, strict, operation, retry, timeout)
-    request.tail = bytes32(to_bytes("value", value, MAX_VALUE_BYTES))
+    data = to_bytes("value", value, MAX_VALUE_BYTES)
+    # A second marker escapes the first.
+    if data.startswith(MARKER) and request.is_linearizable and not data.startswith(2 * MARKER):
+        raise ArgumentError(
+            f"the value of a = key cannot begin with {MARKER!r}, which marks a hash or another Redis type: "
+            "write fields with a patch, or put a byte of your own in front"
+        )
+    request.tail = bytes32(data)
     request.mode = _write_mode(context, if_absent, if_present, if_unchanged, if_revision)
     if wait:
         if not if_absent:

@@ -2,7 +2,8 @@
 
 import re
 
-HASH_PREFIX = b"\xffsloop*"
+MARKER = b"\xffsloop"
+HASH_PREFIX = MARKER + b"*"
 MAX_HASH_FIELDS = 1024
 
 _LENGTH = re.compile(rb"(0|[1-9][0-9]{0,7})\r\n")

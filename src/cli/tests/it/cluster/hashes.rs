@@ -1,5 +1,7 @@
 //! The fields of linearizable keys through HTTP, the command line, the Redis protocol and dumps, on three nodes.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value as Json, json};
 
 use super::test_cluster::TestCluster;
@@ -51,7 +53,12 @@ fn first_field_counts_if_a_put_has_stored_a_name_twice() {
     let cluster = cluster();
     let node = cluster.node(0);
     let twice = b"\xffsloop*4\r\n$1\r\na\r\n$1\r\n1\r\n$1\r\na\r\n$1\r\n\xff\r\n";
-    node.request("PUT", "/kv/=db0/h", &[("Content-Type", "application/octet-stream")], twice).ok();
+    let refused = node.request("PUT", "/kv/=db0/h", &[("Content-Type", "application/octet-stream")], twice);
+    assert_eq!(refused.status, 400, "only a load stores an encoded value");
+    let line = json!({"key": "=db0/h", "siblings": [{"valueBase64": BASE64.encode(twice)}]});
+    let dump = format!("{}\n{line}\n{}\n", json!({"sloop": "dump", "format": 1}), json!({"keys": 1}));
+    std::fs::write(cluster.path("dump"), dump).unwrap();
+    cluster.sloop(0, &["load", "--file", cluster.path("dump").to_str().unwrap()]).ok();
     node.request("PATCH", "/kv/=db0/h", &[], br#"{"add": {"a": 10}}"#).ok();
     let found = node.get("/kv/=db0/h").ok();
     assert_eq!(json!([found["fields"], found["fieldsBase64"]]), json!([{"a": "11"}, null]));

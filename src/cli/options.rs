@@ -8,6 +8,7 @@ use std::time::Duration;
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand};
 use sloop_client::failover::{UNRESOLVED, resolve};
 use sloop_tls::{ClientTls, ERROR_PREFIX};
+use sloop_wire::codec::BAD_MAGIC;
 use sloop_wire::duration::parse_duration;
 
 use super::command::{CliError, block_on};
@@ -41,6 +42,10 @@ pub(super) fn connect_error(node: &str, why: impl Display) -> CliError {
     }
     if why.to_string().starts_with(UNRESOLVED) {
         return CliError::failure(format!("cannot connect to {node}: {why}. Check the name, or pass an IP address"));
+    }
+    if why.to_string().contains(BAD_MAGIC) {
+        let advice = "--addr needs the port of a node's `listen` setting, which is 7600 by default";
+        return CliError::failure(format!("cannot connect to {node}: {why}. {advice}"));
     }
     CliError::failure(format!(
         "no node responds at {node}: {why} (start one with `sloop dev`, or choose another with --addr)"

@@ -25,7 +25,7 @@ pub enum DecodeError {
     UnknownTag { what: &'static str, tag: u64 },
     /// The other side does not speak sloop's protocol. `found` holds the first four bytes that it sent, padded with
     /// zeros.
-    #[error("not a sloop handshake: it begins with \"{}\" where \"SLOP\" was expected", found.escape_ascii())]
+    #[error("{BAD_MAGIC}: {}", describe_magic(found))]
     BadMagic { found: [u8; 4] },
     /// A key, value or operation id is too short or too long.
     #[error(transparent)]
@@ -39,6 +39,18 @@ pub enum DecodeError {
     /// A layout is invalid.
     #[error("layout: {0}")]
     InvalidLayout(#[from] crate::ring::InvalidLayout),
+}
+
+/// The start of the message of [`DecodeError::BadMagic`].
+pub const BAD_MAGIC: &str = "not a sloop handshake";
+
+/// Names the protocol of a reply that begins with these bytes, if it is that of a node's other ports.
+fn describe_magic(found: &[u8; 4]) -> String {
+    match found {
+        [b'-', ..] => "this port speaks the Redis protocol".to_owned(),
+        b"HTTP" => "this port speaks HTTP".to_owned(),
+        _ => format!("it begins with \"{}\" where \"SLOP\" was expected", found.escape_ascii()),
+    }
 }
 
 /// A decoded version set violates its invariants, so the input is corrupt. Nothing was merged.

@@ -1,5 +1,6 @@
 //! What Redis would do and sloop will not: the reply is never an `ERR`, and is counted once.
 
+use crate::command::{Run, sloop};
 use crate::harness::TestNode;
 use crate::redis::{RedisClient, start};
 
@@ -180,4 +181,15 @@ fn transaction_does_not_run_after_a_rejected_watch() {
         client.check(&[("SET k 3", "QUEUED"), ("EXEC", reply), ("GET k", value)]);
     }
     assert_eq!([rejected(&node, "watch"), node.metric(REJECTED)], [7.0; 2]);
+}
+
+#[test]
+fn command_line_names_the_protocol_of_a_wrong_port() {
+    let node = start(&[]);
+    for (address, protocol) in [(node.redis(), "speaks the Redis protocol"), (node.http, "speaks HTTP")] {
+        for command in [&["get", "k"][..], &["bench"]] {
+            let finished = sloop(&[command, &["--addr", &address.to_string()]].concat()).run();
+            assert!(finished.expect_error(5, protocol).stderr.contains("--addr needs the port"));
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! `sloop check`: checks a recorded history for consistency violations.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufReader, Read};
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand};
 use serde_json::{Value as Json, json};
@@ -9,6 +9,7 @@ use sloop_checker::history::OutcomeCounts;
 use sloop_checker::{History, Violation, jsonl};
 
 use super::command::{CliError, CommandOutput};
+use super::files::decode;
 
 /// Maximum number of violations that are printed. The rest are only counted.
 const MAX_PRINTED_VIOLATIONS: usize = 20;
@@ -70,14 +71,14 @@ impl Check {
     }
 
     fn read(&self) -> Result<History, CliError> {
-        let (name, reader): (&str, Box<dyn BufRead>) = match self.0.history.as_str() {
+        let (name, reader): (&str, Box<dyn Read>) = match self.0.history.as_str() {
             STANDARD_INPUT => ("standard input", Box::new(io::stdin().lock())),
             path => {
                 let file = File::open(path).map_err(|error| CliError::usage(format!("{path}: {error}")))?;
-                (path, Box::new(BufReader::new(file)))
+                (path, Box::new(file))
             }
         };
-        jsonl::read(name, reader).map_err(CliError::usage)
+        jsonl::read(name, BufReader::new(decode(reader))).map_err(CliError::usage)
     }
 }
 
@@ -128,6 +129,19 @@ fn as_json(history: &History, violations: &[Violation]) -> Json {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn history_that_an_editor_has_saved_reads_like_a_clean_one() {
+        let lines = [&jsonl::header(), r#"{"at":1,"quiescent":true}"#, r#"{"at":2,"quiescent":true}"#];
+        let edited = format!("\u{feff}\r\n{}\r\n\r\n", lines.join("\r\n \r\n"));
+        let utf16: Vec<u8> = edited.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [edited.as_bytes(), &utf16] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, bytes).unwrap();
+            let check = Check(Options { history: file.path().to_str().unwrap().to_owned(), json: false });
+            assert_eq!(check.read().unwrap().timeline.quiescent.len(), 2);
+        }
+    }
 
     #[test]
     fn a_dash_stands_for_standard_input() {

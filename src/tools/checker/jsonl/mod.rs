@@ -283,18 +283,20 @@ fn text_or_hex(bytes: &[u8]) -> (Option<String>, Option<String>) {
     }
 }
 
-/// Reads a complete history, using `name` in error messages. An incomplete last line is ignored, because the recorder
-/// may have been killed while writing it.
+/// Reads a complete history, using `name` in error messages. Blank lines are ignored. So is an incomplete last line,
+/// because the recorder may have been killed while writing it.
 ///
 /// # Errors
 /// Returns a [`FileError`] for the first line that is invalid or cannot be read.
 pub fn read(name: &str, mut from: impl BufRead) -> Result<History, FileError> {
     let mut history = History::default();
     let mut bytes = vec![];
+    let mut has_header = false;
     for line in 1.. {
         bytes.clear();
         let result = match next_line(&mut from, &mut bytes) {
-            Ok(_) if line == 1 => check_header(&bytes),
+            Ok(1..) if bytes.trim_ascii().is_empty() => continue,
+            Ok(_) if !has_header => check_header(&bytes).inspect(|()| has_header = true),
             Ok(0) => break,
             Ok(_) => record_line(&mut history, &bytes),
             Err(error) => Err(error),

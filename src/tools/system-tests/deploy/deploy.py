@@ -53,10 +53,10 @@ class Operator:
         (self.directory / "bin/sloop").symlink_to(cluster.machine.sloop)
         self.guide = (DOCS / "operating/kubernetes.md").read_text()
 
-    def follow(self, heading, index=0):
+    def follow(self, heading, index=0, setup=""):
         """Runs a code block from a section of the guide, and returns its output."""
         section = self.guide.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-        return self.run(re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[index])
+        return self.run(setup + re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[index])
 
     def run(self, script):
         ours, theirs = socket.socketpair()
@@ -86,6 +86,11 @@ class Operator:
         self.follow("Start a cluster", 1)
         assert "\npears" in self.follow("Start a cluster", 2)
         write_keys(self.node(0))
+
+    def restore(self):
+        """Restores the backup that the guide's listing shows to have all keys."""
+        [name] = re.findall(rf"/backups/(\S+) is complete: {KEYS + 1} keys", self.follow("Restore"))
+        self.follow("Restore", 1, setup=f"backup={name}\n")
 
     def node(self, number):
         return self.cluster.pods[f"sloop-{number}"].container
@@ -211,7 +216,7 @@ def restart(machine):
 
         assert f"is complete: {KEYS + 1} keys" in operator.follow("Back up")
         operator.node(0).output("sloop", "del", "--prefix", "key:", "--yes")
-        operator.follow("Restore")
+        operator.restore()
         check_keys(operator.node(2))
 
 
@@ -295,7 +300,7 @@ def lost_cluster(machine):
                 cluster.kubectl(["delete", "pvc", f"data-{name}"], operator.directory)
         cluster.roll_out()
         assert status(operator.node(0))["cluster"] != identity
-        operator.follow("Restore")
+        operator.restore()
         check_keys(operator.node(0))
 
 

@@ -30,7 +30,6 @@ mod wait;
 mod dev;
 mod bench;
 mod check;
-mod sim;
 mod torture;
 mod tls;
 mod lab;
@@ -82,7 +81,6 @@ enum Command {
     Tls(tls::Command),
     Bench(Box<bench::Bench>),
     Check(check::Check),
-    Sim(sim::Sim),
     Torture(torture::Torture),
     Lab(lab::Lab),
 }
@@ -118,7 +116,6 @@ impl Command {
             Command::Tls(tls) => tls.run(),
             Command::Bench(bench) => bench.run(),
             Command::Check(check) => check.run(),
-            Command::Sim(sim) => sim.run(),
             Command::Torture(torture) => torture.run(),
             Command::Lab(lab) => lab.run(),
         };

@@ -25,7 +25,7 @@ fn configure_allocator() {
 }
 
 fn main() -> ExitCode {
-    // Transparent huge pages would take 25 MB more in each node, so they are disabled before the first allocation.
+    // Transparent huge pages would take 25 MB more in each node, so they are disabled before the heap grows.
     // Children inherit that, which a user's command must not. The allocator's own option could not be undone, because
     // it takes effect before the previous setting can be read.
     let has_disabled =

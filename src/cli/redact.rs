@@ -30,8 +30,8 @@ fn redact_words(message: &str, words: &[String]) -> String {
             _ => (previous, word.as_str()),
         };
         if option.starts_with('-') && is_secret_name(option) {
-            // A secret may be an ordinary word, so it is hidden only where the parser of arguments repeats it.
-            for (before, after) in [("'", "'"), ("\"", "\""), ("argument: ", "")] {
+            // A secret may be an ordinary word, so it is hidden only where the parsers of arguments repeat it.
+            for (before, after) in [("'", "'"), ("\"", "\""), ("argument: ", ""), ("unknown option ", "")] {
                 hide(&mut text, before, value, after);
             }
         }

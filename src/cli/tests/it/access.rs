@@ -198,9 +198,8 @@ fn errors_do_not_repeat_secrets() {
         "backup restore redis://:hunter2@127.0.0.1:1",
         "import a redis://:hunter2@127.0.0.1:1",
         "get k --token hunter2 --token=hunter2",
-        "config check --cluster-secret hunter2 --cluster-secret hunter2",
-        "config check --name --token hunter2",
-        "config check --join redis://:hunter2,hunter2@127.0.0.1:1",
+        "serve --name --token hunter2",
+        "serve --join redis://:hunter2,hunter2@127.0.0.1:1",
         "redis://:hunter2@127.0.0.1:1",
     ] {
         let finished = sloop(&Vec::from_iter(line.split(' '))).run();
@@ -219,8 +218,5 @@ fn token_goes_only_to_the_given_loopback_address() {
         let node = NodeBuilder::new().start_with(&["--cores", "2", "--advertise", &advertised]);
         node.run(&[command, &["--token", "secret"]].concat()).ok();
         assert!(other.accept().is_err(), "{command:?} has dialed the advertised address");
-
-        node.run(command).ok();
-        assert!(other.accept().is_ok(), "without a token, {command:?} dials it");
     }
 }

@@ -94,7 +94,7 @@ async fn bytes_of_a_put_or_an_edit_cannot_pass_for_fields() {
     put.assert_error(StatusCode::BAD_REQUEST, "cannot begin with");
     let edit = replacement(&server.get(&path("=s")).await.json(), HASH);
     server.put(&path("=s"), &edit).await.assert_error(StatusCode::BAD_REQUEST, "cannot begin with");
-    assert_eq!(server.get("/kv/=s").await.json()["value"], "text");
+    assert_eq!(server.get("/kv/=s").await.json()["valueBase64"], BASE64.encode("text"));
 }
 
 #[tokio::test]

@@ -13,6 +13,7 @@ mod man;
 mod files;
 mod secret;
 mod token;
+mod redact;
 mod options;
 mod format;
 mod signals;
@@ -120,6 +121,11 @@ impl Command {
         };
         print(&output?).map(|()| 0)
     }
+}
+
+/// Returns whether a command line that includes the program name starts a command of the user's.
+pub fn runs_user_command(mut arguments: impl Iterator<Item = OsString>) -> bool {
+    arguments.nth(1).is_some_and(|word| word == "lock" || word == supervisor::SUBCOMMAND)
 }
 
 /// Runs a command line that includes the program name, and returns the exit code.

@@ -23,7 +23,6 @@ use tokio::time::{Instant, sleep_until};
 use super::cursor_file::CursorFile;
 use super::dump_format::{Line, SavedValue};
 use super::dump_reader::{BackgroundReader, DumpReader};
-use super::key_set::FullListing;
 use super::load_key::{Effect, have_versions, load_key};
 use super::manifest::Manifest;
 use super::mirror::check_target;
@@ -234,16 +233,16 @@ impl Loader {
         self.finish(result).await
     }
 
-    /// Deletes the keys with this prefix that `is_saved` rejects. When it returns, no write is in flight.
-    pub(super) async fn prune(&mut self, prefix: &[u8], is_saved: impl Fn(&Key) -> bool) -> Result<(), CliError> {
+    /// Deletes keys, after the user has agreed to a [`Deletion`](super::deletion::Deletion). The node logs their common
+    /// prefix. When it returns, no write is in flight.
+    pub(super) async fn prune(&mut self, prefix: &[u8], keys: Vec<Key>) -> Result<(), CliError> {
         let result = async {
-            self.client.announce_delete(prefix).await?;
-            let mut listing = FullListing::start(&self.client, prefix).await?;
-            while let Some(page) = listing.next_page().await? {
-                for key in page.into_iter().filter(|key| !is_saved(key)) {
-                    self.throttle.admit(&key, &[]).await;
-                    self.write(key, vec![]).await?;
-                }
+            if !keys.is_empty() {
+                self.client.announce_delete(prefix).await?;
+            }
+            for key in keys {
+                self.throttle.admit(&key, &[]).await;
+                self.write(key, vec![]).await?;
             }
             Ok(())
         };

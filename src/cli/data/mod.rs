@@ -4,6 +4,7 @@
 //! siblings, go to standard error. `--json` prints everything, with the field names of the HTTP API.
 
 mod run;
+mod deletion;
 mod partitions;
 mod manifest;
 mod dump_format;

@@ -14,8 +14,10 @@ use sloop_wire::quorum::{LOCAL_QUORUM, parse_quorum};
 use sloop_wire::types::Dot;
 use tokio::task::JoinSet;
 
+use super::deletion::Deletion;
+use super::key_set::KeySet;
 use super::run::{CommandResult, input, key_error, revision_fields, write_error};
-use crate::command::{CliError, confirm};
+use crate::command::CliError;
 use crate::format::{BASE64, context, key, key_fields, merge_json, parse_prefix_option, quorum_fields};
 use crate::options;
 use crate::terminal::escape;
@@ -268,24 +270,10 @@ impl Del {
     }
 
     async fn delete_all(&self, client: &Client, prefix: Vec<u8>) -> Result<CommandResult, CliError> {
-        if !self.yes {
-            let mut found = 0;
-            let mut listing = client.list(prefix.clone()).quorum(self.read_quorum());
-            while let Some(page) = listing.next_page().await? {
-                found += page.len();
-            }
-            if found > 0 {
-                let which = if self.all {
-                    "of the cluster".to_owned()
-                } else {
-                    format!("that begin with \"{}\"", escape(&prefix))
-                };
-                confirm(&format!("This deletes all {found} keys {which}."), false)?;
-            }
-        }
+        let confirmed = if self.yes { None } else { Some(self.ask(client, &prefix).await?) };
         client.announce_delete(&prefix).await?;
         let mut deleted = 0;
-        if let Err(error) = self.delete_listed(client, prefix, &mut deleted).await {
+        if let Err(error) = self.delete_listed(client, prefix, confirmed.as_ref(), &mut deleted).await {
             let advice =
                 format!("{deleted} keys were deleted, and more deletes may still take effect. Run the command again");
             return Err(error.with_hint(advice));
@@ -296,9 +284,36 @@ impl Del {
         Ok(CommandResult { notes: vec![format!("{deleted} keys were deleted")], ..CommandResult::default() })
     }
 
-    async fn delete_listed(&self, client: &Client, prefix: Vec<u8>, deleted: &mut u64) -> Result<(), CliError> {
+    /// Counts the keys with this prefix, and returns them if the user agrees to their deletion.
+    async fn ask(&self, client: &Client, prefix: &[u8]) -> Result<KeySet, CliError> {
+        let mut found = KeySet::default();
+        let mut listing = client.list(prefix.to_vec()).quorum(self.read_quorum());
+        while let Some(page) = listing.next_page().await? {
+            for key in page {
+                found.insert(key);
+            }
+        }
+        let mut deletion = Deletion::default();
+        if self.all {
+            deletion.add(found.len(), "in total, which is every key of the cluster");
+        } else {
+            deletion.add(found.len(), format_args!("that begin with \"{}\"", escape(prefix)));
+        }
+        deletion.confirm(false)?;
+        Ok(found)
+    }
+
+    /// Deletes the keys with this prefix. If the user has `confirmed` some, those that were created since survive.
+    async fn delete_listed(
+        &self,
+        client: &Client,
+        prefix: Vec<u8>,
+        confirmed: Option<&KeySet>,
+        deleted: &mut u64,
+    ) -> Result<(), CliError> {
         let mut listing = client.list(prefix).strict().quorum(self.read_quorum());
-        while let Some(page) = listing.next_entries().await? {
+        while let Some(mut page) = listing.next_entries().await? {
+            page.retain(|(key, _)| confirmed.is_none_or(|confirmed| confirmed.contains(key)));
             for keys in page.chunks(DELETE_BATCH_KEYS) {
                 self.delete_batch(client, keys, deleted).await?;
             }

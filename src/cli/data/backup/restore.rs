@@ -1,23 +1,29 @@
 //! `sloop backup restore`.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use argh::FromArgs;
 use sloop_client::{Client, Key};
 use sloop_wire::ring::Ring;
 
+use super::chain::Chain;
 use super::{chain, file, revisions};
-use crate::command::{CliError, CommandOutput, confirm, print_stderr};
+use crate::command::{CliError, CommandOutput, print_stderr};
 use crate::config::parse_rate;
+use crate::data::deletion::Deletion;
+use crate::data::dump_format::fields_expire_at;
 use crate::data::dump_reader::DumpReader;
-use crate::data::key_set::KeySet;
+use crate::data::key_set::{KeySet, cluster_time, find_keys, live_keys};
 use crate::data::load::{Keep, LoadArgs, Loader};
 use crate::data::manifest::Manifest;
 use crate::data::partitions::Partitions;
 use crate::data::retry::with_retries;
 use crate::data::run::{CommandResult, unmatched_prefix_note};
 use crate::options::{WithGlobalArgs, parse_path};
+
+const EXTRA: &str = "that the backup does not have";
 
 pub(super) type Restore = WithGlobalArgs<LoadArgs, RestoreCommand>;
 
@@ -31,7 +37,7 @@ pub(super) struct RestoreCommand {
     /// also delete the keys that the backup does not have, within its prefix and --prefix
     #[argh(switch)]
     prune: bool,
-    /// overwrite existing keys without asking for confirmation
+    /// overwrite and delete existing keys without asking for confirmation
     #[argh(switch)]
     yes: bool,
     /// fill only these lost partitions, such as 3,7,10-12, and skip keys that were written or deleted since
@@ -76,12 +82,9 @@ impl RestoreCommand {
         let floor_passed = wait_for_floor(&client, &dump.manifest, &prefix).await;
         floor_passed.map_err(|error| error.with_hint("Nothing was restored"))?;
         self.check_is_whole(chain.first().map_or(&dump.manifest, |(_, full)| &full.manifest))?;
+        let mut confirmed = None;
         if keep == Keep::Nothing && !self.yes && client.list(prefix.clone()).next_page().await?.is_some() {
-            let warning = "The cluster has keys already. If the backup has the same keys, their values are replaced by \
-                        those in the backup. To skip such keys, use --keep.";
-            let loss = "The cluster has keys already. All that are not in the backup will be deleted, and the others \
-                        replaced.";
-            confirm(if self.prune { loss } else { warning }, false)?;
+            confirmed = Box::pin(self.ask(&client, &chain, &prefix)).await?;
         }
         let is_wanted = |key: &Key| {
             key.as_bytes().starts_with(&prefix)
@@ -113,13 +116,60 @@ impl RestoreCommand {
         wait_for_floor(&client, &dump.manifest, &prefix).await?;
         if self.prune {
             self.check_is_whole(&dump.manifest)?;
-            let saved = saved.take();
-            loader.prune(&prefix, |key| saved.contains(key)).await.map_err(|error| error.with_hint(hint))?;
+            let extra = if let Some(extra) = confirmed {
+                extra
+            } else {
+                let saved = saved.take();
+                let extra = Box::pin(find_extra(&client, &prefix, &saved)).await?;
+                let mut deletion = Deletion::default();
+                deletion.add(extra.len(), EXTRA);
+                let advice = "The keys of the backup were restored, but no others were deleted";
+                deletion.confirm(self.yes).map_err(|error| error.with_hint(advice))?;
+                extra
+            };
+            loader.prune(&prefix, extra).await.map_err(|error| error.with_hint(hint))?;
         }
         loader.stats.check()?;
         let output = CommandOutput::from(format!("{}\n", loader.stats));
         let notes = Vec::from_iter(unmatched_prefix_note(&prefix, loader.stats.keys));
         Ok(CommandResult { output, notes, error: dump.manifest.skipped_error() })
+    }
+
+    /// Asks whether to change the keys that the cluster has. Returns those that `--prune` may delete, unless the backup
+    /// is a stream, which has no chain and cannot be read ahead.
+    async fn ask(&self, client: &Client, chain: &Chain, prefix: &[u8]) -> Result<Option<Vec<Key>>, CliError> {
+        let now = cluster_time(client).await?;
+        let (mut saved, mut gone) = (KeySet::default(), BTreeSet::new());
+        for (path, _) in chain {
+            let mut dump = DumpReader::open(file::open(path)?)?;
+            while let Some((key, values)) = dump.next_key()? {
+                if !key.as_bytes().starts_with(prefix) {
+                    continue;
+                }
+                if self.prune {
+                    saved.insert(&key);
+                }
+                let key_expiry = fields_expire_at(&values);
+                let mut expiries = values.iter().map(|it| [it.expires_at, it.field.as_ref().and(key_expiry)]);
+                if expiries.all(|times| times.into_iter().flatten().any(|time| time <= now)) {
+                    gone.insert(key);
+                } else {
+                    gone.remove(&key);
+                }
+            }
+        }
+        let mut deletion = Deletion::default();
+        deletion.warn(
+            "The cluster has keys already. If the backup has the same keys, their values are replaced by those in the \
+             backup. To skip such keys, use --keep.",
+        );
+        let gone = live_keys(client, &Vec::from_iter(gone)).await?;
+        deletion.add(gone.len(), "that are deleted or expired in the backup");
+        let extra =
+            if self.prune && !chain.is_empty() { Some(find_extra(client, prefix, &saved).await?) } else { None };
+        deletion.add(extra.as_ref().map_or(0, Vec::len), EXTRA);
+        deletion.confirm(false)?;
+        Ok(extra)
     }
 
     /// Fails if `--prune` would delete keys that the backup has merely missed.
@@ -140,6 +190,16 @@ impl RestoreCommand {
         }
         Ring::try_new(count).ok_or_else(|| CliError::failure(format!("the node reports {count} partitions")))
     }
+}
+
+/// Returns the keys with this prefix that the cluster has and the backup lacks. Fails if the backup has none at all.
+async fn find_extra(client: &Client, prefix: &[u8], saved: &KeySet) -> Result<Vec<Key>, CliError> {
+    let extra = find_keys(client, prefix, |key| !saved.contains(key)).await?;
+    if saved.len() == 0 && !extra.is_empty() {
+        let message = format!("the backup has no keys to restore, so --prune would delete all {}", extra.len());
+        return Err(CliError::failure(message).with_hint("Check its name. To delete the keys, use `sloop del`"));
+    }
+    Ok(extra)
 }
 
 async fn wait_for_floor(client: &Client, manifest: &Manifest, prefix: &[u8]) -> Result<(), CliError> {

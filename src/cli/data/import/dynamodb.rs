@@ -9,14 +9,20 @@ use bytes::Bytes;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use sloop_client::WallTime;
 
+use super::item::{Expiry, now};
 use super::json_lines::for_each;
-use super::record::{self, VisitRecord, quote};
+use super::record::{self, Attributes, VisitRecord, quote};
+use super::template::is_same_name;
 use crate::command::CliError;
 use crate::format::BASE64;
 
 pub(super) const SUMMARY: &str = "manifest-summary.json";
 pub(super) const FILES: &str = "manifest-files.json";
+
+/// DynamoDB ignores a TTL that is further in the past than this, such as 0.
+const MAX_TTL_AGE_MS: f64 = 5.0 * 365.25 * 86_400_000.0;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -119,13 +125,18 @@ pub(super) fn find(path: &Path) -> Result<PathBuf, CliError> {
 
 pub(super) fn read(directory: &Path, visit: VisitRecord) -> Result<(), CliError> {
     for (file, expected) in data_files(directory)? {
-        let found = for_each(&file, |place, Line { item }| {
+        let found = for_each(&file, |place, line| {
+            let item = match line {
+                Ok(Line { item }) => item,
+                Err(skip) => return visit(place, Err(skip)),
+            };
             let mut attributes = Vec::with_capacity(item.len());
             for (name, value) in item {
+                let is_number = matches!(value, Attribute::N(_));
                 let value = value.into_field().map_err(|error| place.error(format!("{}: {error}", quote(&name))))?;
-                attributes.push((name.into(), value));
+                attributes.push(record::Attribute { name: name.into(), value, is_number });
             }
-            visit(place, attributes)
+            visit(place, Ok(attributes))
         })?;
         if found != expected {
             let reason = format!("it has {found} items, but {FILES} says {expected}: download it again");
@@ -133,6 +144,17 @@ pub(super) fn read(directory: &Path, visit: VisitRecord) -> Result<(), CliError>
         }
     }
     Ok(())
+}
+
+/// Returns the expiry of an item by DynamoDB's rule: a number of seconds, in the attribute of exactly this name.
+pub(super) fn expiry(attributes: &Attributes, name: &str) -> Expiry {
+    let ttl = attributes.iter().find(|it| *it.name == *name && it.is_number);
+    let seconds = ttl.and_then(|it| str::from_utf8(it.value.as_ref()?).ok()?.parse::<f64>().ok());
+    match seconds.map(|seconds| (1_000.0 * seconds).round()) {
+        Some(millis) if millis >= now().0 as f64 - MAX_TTL_AGE_MS => Expiry::at(WallTime(millis as u64)),
+        _ if attributes.iter().any(|it| it.value.is_some() && is_same_name(&it.name, name)) => Expiry::Ignored,
+        _ => Expiry::Never,
+    }
 }
 
 /// Returns each data file with its number of items.
@@ -148,7 +170,8 @@ fn data_files(directory: &Path) -> Result<Vec<(PathBuf, u64)>, CliError> {
         return Err(CliError::for_path(&path)(reason));
     }
     let mut files = vec![];
-    for_each(&directory.join(FILES), |_, DataFile { item_count, data_file_s3_key }| {
+    for_each(&directory.join(FILES), |_, line| {
+        let Ok(DataFile { item_count, data_file_s3_key }) = line else { return Ok(()) };
         let file = directory.join("data").join(data_file_s3_key.file_name().unwrap_or_default());
         if !file.is_file() {
             return Err(CliError::for_path(&file)("this file of the export is missing: download it"));

@@ -1,6 +1,5 @@
 //! Parses the attribute that `--expires-from` names: a Unix time, or a date as programs and spreadsheets write it.
 
-use std::ops::Range;
 use std::time::UNIX_EPOCH;
 
 use sloop_client::WallTime;
@@ -13,9 +12,6 @@ const MIN_MILLIS: u64 = 1_000_000_000_000;
 
 /// How databases and people say that there is no expiry.
 const NEVER: [&str; 5] = ["", "never", "infinity", "null", "\\N"];
-
-/// The last day of the year 9999 in any time zone, which says the same.
-const END_OF_TIME_MILLIS: Range<u64> = 253_402_128_000_000..253_402_387_200_000;
 
 /// POSIX puts later years of two digits into the last century.
 const MAX_SHORT_YEAR: u64 = 68;
@@ -41,11 +37,25 @@ const NOT_A_TIME: &str = "is not a time: use Unix seconds, a date such as 2027-0
 
 pub(super) const AMBIGUOUS: &str = "may begin with the day or the month: add --dates day-first or --dates month-first";
 
-/// How to read a date such as 03/04/2027.
+const SHORT_YEAR: &str = "has no year of four digits: add --dates day-first, --dates month-first or --dates year-first";
+
+/// How to read a date such as 03/04/2027 or 28.03.15.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DateOrder {
     DayFirst,
     MonthFirst,
+    YearFirst,
+}
+
+impl DateOrder {
+    pub(super) fn parse(text: &str) -> Result<DateOrder, String> {
+        match text {
+            "day-first" => Ok(DateOrder::DayFirst),
+            "month-first" => Ok(DateOrder::MonthFirst),
+            "year-first" => Ok(DateOrder::YearFirst),
+            _ => Err("choose day-first, month-first or year-first".to_owned()),
+        }
+    }
 }
 
 /// Parses a time, which is in UTC unless it has an offset. Returns `None` for a key that never expires. The error
@@ -55,8 +65,7 @@ pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<Option<WallT
     if is_all_nines || NEVER.iter().any(|never| text.eq_ignore_ascii_case(never)) {
         return Ok(None);
     }
-    let time = parse_time(text, order)?;
-    Ok((!END_OF_TIME_MILLIS.contains(&time.0)).then_some(time))
+    parse_time(text, order)
 }
 
 /// Returns the order that a date such as 14/03/2027 proves. Dates with dots follow a convention of their own.
@@ -68,12 +77,12 @@ pub(super) fn proven_order(text: &str) -> Option<DateOrder> {
     }
 }
 
-fn parse_time(text: &str, order: Option<DateOrder>) -> Result<WallTime, &'static str> {
+fn parse_time(text: &str, order: Option<DateOrder>) -> Result<Option<WallTime>, &'static str> {
     let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, "0"));
     match (number(whole), millis(fraction)) {
-        (Some(time @ MIN_MILLIS..), Some(_)) if time < 1_000 * MIN_MILLIS => Ok(WallTime(time)),
+        (Some(time @ MIN_MILLIS..), Some(_)) if time < 1_000 * MIN_MILLIS => Ok(Some(WallTime(time))),
         (Some(MIN_MILLIS..), Some(_)) => Err("is too large for Unix seconds or milliseconds"),
-        (Some(seconds @ MIN_SECONDS..), Some(millis)) => Ok(WallTime(1_000 * seconds + millis)),
+        (Some(seconds @ MIN_SECONDS..), Some(millis)) => Ok(Some(WallTime(1_000 * seconds + millis))),
         (Some(_), Some(_)) if text.len() != "20270304".len() || whole != text => {
             Err("is too small for Unix seconds, so it may be a duration or a spreadsheet's day number: format the \
                  column as dates, and leave it empty for a key that never expires")
@@ -95,7 +104,7 @@ fn millis(places: &str) -> Option<u64> {
     Some(places.bytes().chain(*b"00").take(3).fold(0, |sum, digit| 10 * sum + u64::from(digit - b'0')))
 }
 
-fn parse_date(text: &str, order: Option<DateOrder>) -> Result<WallTime, &'static str> {
+fn parse_date(text: &str, order: Option<DateOrder>) -> Result<Option<WallTime>, &'static str> {
     let (date, clock) = match text.find(':') {
         Some(colon) => {
             let date = text[..colon].trim_end_matches(|c: char| c.is_ascii_digit());
@@ -103,6 +112,9 @@ fn parse_date(text: &str, order: Option<DateOrder>) -> Result<WallTime, &'static
         }
         None => (text, "0:00"),
     };
+    // XML puts a zone after a date. With a minus, it gives the same instant as a time of day would.
+    let midnight = date.ends_with('+').then(|| format!("0:00+{clock}"));
+    let clock = midnight.as_deref().unwrap_or(clock);
     let mut words = Vec::from_iter(
         date.split(|c: char| !c.is_alphanumeric())
             .filter(|word| !word.is_empty() && position(&WEEKDAYS, word).is_none()),
@@ -116,11 +128,20 @@ fn parse_date(text: &str, order: Option<DateOrder>) -> Result<WallTime, &'static
         }
         _ => clock,
     };
+    // Go and .NET write the year 1 for a time that is not set, and MySQL the year 0.
+    if words.len() == 3 && words.iter().any(|word| ["0000", "0001"].contains(word)) {
+        return Ok(None);
+    }
     let [year, month, day] = calendar_date(&words, date.contains('.'), order)?;
+    match [year, month, day] {
+        [0 | 1, ..=1, ..=1] => return Ok(None),
+        [1970, 1, 1] => return Err("is the Unix time 0, which may mean never: leave it empty for that"),
+        _ => {}
+    }
     let midnight = humantime::parse_rfc3339(&format!("{year:04}-{month:02}-{day:02}T00:00:00Z"))
         .map_err(|_| "is not a valid date from 1970 to 9999")?;
     let midnight = WallTime(midnight.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64);
-    Ok(midnight.offset_by(time_of_day(clock)?))
+    Ok(Some(midnight.offset_by(time_of_day(clock)?)))
 }
 
 /// Returns the position, from 1, of the name that `word` is or abbreviates.
@@ -133,6 +154,10 @@ fn calendar_date(words: &[&str], has_dots: bool, order: Option<DateOrder>) -> Re
     // Letters after a number are the end of an ordinal, or the "t" of ISO 8601.
     let digits = |word: &str| number(word.trim_end_matches(['s', 't', 'n', 'r', 'd', 'h'])).ok_or(NOT_A_TIME);
     let is_year = |word: &str| digits(word).is_ok_and(|year| year >= 1_000);
+    let long_year = |word: &str| match digits(word) {
+        Ok(year @ ..=MAX_SHORT_YEAR) if word.trim_end_matches('t').len() == 2 => Ok(format!("20{year:02}")),
+        _ => Err("has no year of four digits: write it like 2027-03-04"),
+    };
     match *words {
         [compact] if compact.trim_end_matches('t').len() == 8 => {
             digits(compact).map(|date| [date / 10_000, date / 100 % 100, date % 100])
@@ -146,23 +171,20 @@ fn calendar_date(words: &[&str], has_dots: bool, order: Option<DateOrder>) -> Re
                 (_, Some(month)) => (month, digits(first)?),
                 _ => match (digits(first)?, digits(second)?, order) {
                     (month, day, Some(DateOrder::MonthFirst)) => (month, day),
-                    (day, month, _) if order.is_some() || has_dots || day > 12 || day == month => (month, day),
+                    (day, month, Some(DateOrder::DayFirst)) => (month, day),
+                    (day, month, _) if has_dots || day > 12 || day == month => (month, day),
                     (month, day @ 13.., _) => (month, day),
                     _ => return Err(AMBIGUOUS),
                 },
             };
             Ok([digits(year)?, month, day])
         }
-        // Spreadsheets save a year as they show it. Some write it first, so the text or the user must rule that out.
-        [first, second, year]
-            if year.len() == 2
-                && number(year).is_some_and(|year| year <= MAX_SHORT_YEAR)
-                && (order.is_some() || has_dots || number(first).and(number(second)).is_none_or(|it| it > 12)) =>
-        {
-            calendar_date(&[first, second, &format!("20{year}")], has_dots, order)
-        }
-        [_, _, year] if number(year).is_some_and(|year| year <= MAX_SHORT_YEAR) && order.is_none() => Err(AMBIGUOUS),
-        [_, _, year] if digits(year).is_ok() => Err("has no year of four digits: write it like 2027-03-04"),
+        // A year of two digits may be first or last, so only the user can tell.
+        [first, second, last] if digits(last).is_ok() => match order {
+            Some(DateOrder::YearFirst) => calendar_date(&[&long_year(first)?, second, last], has_dots, order),
+            Some(_) => calendar_date(&[first, second, &long_year(last)?], has_dots, order),
+            None => Err(SHORT_YEAR),
+        },
         _ => Err(NOT_A_TIME),
     }
 }

@@ -1,6 +1,7 @@
 //! Reads JSON Lines, and other files of JSON objects.
 
 use std::fmt;
+use std::io::Read;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -8,14 +9,17 @@ use serde::de::{DeserializeOwned, Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use super::json_objects::Objects;
+use super::item::Skip;
 use super::record::{
-    self, Attributes, MAX_ATTRIBUTES, MAX_RECORD_BYTES, NOT_UTF8, Place, VisitRecord, check_distinct, quote,
+    self, Attribute, Attributes, MAX_ATTRIBUTES, MAX_RECORD_BYTES, NOT_UTF8, Place, VisitRecord, check_distinct, quote,
 };
 use crate::command::CliError;
 
 /// How much text an error shows on each side of its position.
 const CONTEXT_BYTES: usize = 20;
+
+/// How much of the input is in memory before a record or a comment is parsed.
+const LOOKAHEAD_BYTES: usize = 64 * 1024;
 
 /// An object whose values keep their text, so that no number is rounded.
 struct Object(Attributes);
@@ -38,60 +42,112 @@ impl<'de> Visitor<'de> for Object {
             if self.0.len() == MAX_ATTRIBUTES {
                 return Err(A::Error::custom(format_args!("the object has more than {MAX_ATTRIBUTES} attributes")));
             }
+            let is_number = value.get().starts_with(|c: char| c == '-' || c.is_ascii_digit());
             let value = match value.get() {
                 "null" => None,
                 text if text.starts_with('"') => {
                     let text: String = serde_json::from_str(text).map_err(|error| A::Error::custom(cause(&error)))?;
                     Some(text.into())
                 }
-                text => Some(Bytes::copy_from_slice(text.as_bytes())),
+                text => Some(minify(text)),
             };
-            self.0.push((name.into(), value));
+            self.0.push(Attribute { name: name.into(), value, is_number });
         }
-        check_distinct(self.0.iter().map(|(name, _)| &**name)).map_err(A::Error::custom)?;
+        check_distinct(self.0.iter().map(|attribute| &*attribute.name)).map_err(A::Error::custom)?;
         Ok(self)
     }
 }
 
+/// Removes the white space between the tokens of valid JSON.
+fn minify(text: &str) -> Bytes {
+    let (mut is_in_string, mut is_escaped) = (false, false);
+    let mut bytes = text.as_bytes().to_vec();
+    bytes.retain(|byte| {
+        is_in_string ^= *byte == b'"' && !is_escaped;
+        is_escaped = *byte == b'\\' && !is_escaped;
+        is_in_string || !byte.is_ascii_whitespace()
+    });
+    bytes.into()
+}
+
 pub(super) fn read(file: &Path, visit: VisitRecord) -> Result<(), CliError> {
-    match for_each(file, |place, Object(attributes)| visit(place, attributes))? {
+    match for_each(file, |place, object| visit(place, object.map(|Object(attributes)| attributes)))? {
         0 => Err(CliError::for_path(file)("the file is empty, or has no objects")),
         _ => Ok(()),
     }
 }
 
-/// Visits the objects of a file, and returns their number.
+/// Visits the objects of a file, whether they are on lines of their own, indented or in arrays, and the comments
+/// between them. Returns the number of objects.
 pub(super) fn for_each<T: DeserializeOwned>(
     file: &Path,
-    mut visit: impl FnMut(Place, T) -> Result<(), CliError>,
+    mut visit: impl FnMut(Place, Result<T, Skip>) -> Result<(), CliError>,
 ) -> Result<u64, CliError> {
-    let mut objects = Objects::new(record::open(file)?);
-    let mut count = 0;
-    while objects.advance().map_err(|error| Place::new(file, objects.line).error(error))? {
-        count += 1;
-        let place = Place { file, line: objects.line, record: objects.is_in_array.then_some(count) };
-        visit(place, parse(&objects.text).map_err(|reason| place.error(reason))?)?;
+    let (mut input, mut buffer, mut start) = (record::open(file)?, vec![], 0);
+    let (mut wanted, mut is_at_end) = (LOOKAHEAD_BYTES, false);
+    let (mut line, mut count, mut is_in_array) = (1, 0, false);
+    loop {
+        let place = Place { file, line, record: is_in_array.then_some(count + 1) };
+        if buffer.len() - start < wanted && !is_at_end {
+            buffer.drain(..start);
+            start = 0;
+            let read = input.by_ref().take(4 * wanted as u64).read_to_end(&mut buffer);
+            is_at_end = read.map_err(|error| place.error(error))? < 4 * wanted;
+        }
+        let rest = &buffer[start..];
+        let len = match rest.first() {
+            None if is_in_array => return Err(place.error("the array has no end: the file is truncated")),
+            None => return Ok(count),
+            Some(b'{') => {
+                let mut objects = serde_json::Deserializer::from_slice(rest).into_iter();
+                match objects.next().expect("the input has an opening brace") {
+                    Ok(object) => visit(place, Ok(object))?,
+                    Err(_) if !is_at_end && rest.len() <= MAX_RECORD_BYTES => {
+                        wanted = rest.len() + 1;
+                        continue;
+                    }
+                    Err(error) => return Err(place.error(explain(&error, rest))),
+                }
+                (count, wanted) = (count + 1, LOOKAHEAD_BYTES);
+                objects.byte_offset()
+            }
+            Some(&bracket) if bracket == if is_in_array { b']' } else { b'[' } => {
+                is_in_array = !is_in_array;
+                1
+            }
+            Some(byte) if *byte == b',' || byte.is_ascii_whitespace() => 1,
+            Some(_) => {
+                let text = rest.split(|byte| matches!(byte, b'\r' | b'\n')).next().unwrap_or_default();
+                if text.contains(&b'{') || !["#", "//", "```"].iter().any(|it| text.starts_with(it.as_bytes())) {
+                    let found = quote(&String::from_utf8_lossy(text));
+                    return Err(place.error(format!("found {found}, but a record must be an object in braces")));
+                }
+                visit(place, Err(Skip::Comment))?;
+                text.len()
+            }
+        };
+        let is_line_end = |at: &usize| rest[*at] == b'\n' || (rest[*at] == b'\r' && rest.get(at + 1) != Some(&b'\n'));
+        line += (0..len).filter(is_line_end).count() as u64;
+        start += len;
     }
-    Ok(count)
 }
 
-fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
-    if text.len() > MAX_RECORD_BYTES {
-        let limit = MAX_RECORD_BYTES >> 20;
-        return Err(format!("the object is longer than {limit} MiB: check it for a brace that is not closed"));
+/// Explains why the object at the start of `text` is invalid.
+fn explain(error: &serde_json::Error, text: &[u8]) -> String {
+    if error.is_eof() && text.len() > MAX_RECORD_BYTES {
+        format!("the object is longer than {} MiB: split it into records", MAX_RECORD_BYTES >> 20)
+    } else if error.is_eof() {
+        "the object is truncated, or lacks a closing quote or brace: complete or delete it".to_owned()
+    } else if cause(error) == "invalid unicode code point" {
+        NOT_UTF8.to_owned()
+    } else if error.is_syntax() {
+        let line = text.split(|byte| *byte == b'\n').nth(error.line().saturating_sub(1)).unwrap_or_default();
+        let near = &line[..line.len().min(error.column() + CONTEXT_BYTES)];
+        let near = String::from_utf8_lossy(&near[near.len().saturating_sub(2 * CONTEXT_BYTES)..]);
+        format!("invalid JSON near {}: {}", quote(&near), cause(error))
+    } else {
+        cause(error)
     }
-    let text = str::from_utf8(text).map_err(|_| NOT_UTF8)?;
-    serde_json::from_str(text).map_err(|error| {
-        if error.is_eof() {
-            "the object is truncated, or lacks a closing quote or brace: complete or delete it".to_owned()
-        } else if error.is_syntax() {
-            let start = text.floor_char_boundary(error.column().saturating_sub(CONTEXT_BYTES));
-            let end = text.floor_char_boundary(error.column() + CONTEXT_BYTES);
-            format!("invalid JSON near {}: {}", quote(&text[start..end]), cause(&error))
-        } else {
-            cause(&error)
-        }
-    })
 }
 
 /// Returns the text of an error without its position, which counts from the start of the object.

@@ -1,41 +1,44 @@
 //! `sloop import`, which is `sloop load` with readers for Redis, DynamoDB exports, CSV and JSON Lines.
 //!
-//! It reads the source twice. The first pass writes nothing, and finds malformed input and the keys that sloop cannot
-//! hold. The second hands each key to the [`Loader`], which writes its value and its expiry in one request, and skips
-//! it if it matches already. An interrupted import is therefore resumed by repeating it.
+//! It reads the source twice. The first pass writes nothing, and finds malformed input, the keys that sloop cannot
+//! hold, and those that the import would delete. The second hands each key to the loader, which writes its value
+//! and its expiry in one request, and skips it if it matches already. An interrupted import is therefore resumed by
+//! repeating it.
 
 mod item;
 mod expiry;
 mod template;
 mod record;
 mod rows;
-mod annotations;
+mod header;
 mod table;
-mod json_objects;
 mod json_lines;
 mod dynamodb;
 mod records;
 mod server;
 mod scan;
+mod findings;
 mod source;
 mod verify;
+mod modes;
+#[cfg(test)]
+mod tests;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use argh::FromArgs;
-use serde_json::{Value as Json, json};
-use sloop_client::Client;
 use sloop_resp::Database;
 
 use self::expiry::DateOrder;
-use self::item::Pass;
-use self::records::Records;
-use self::server::{Server, TlsFiles};
-use self::source::{Findings, Reader, Scope, Source};
+use self::modes::Opened;
+use self::records::{RecordOptions, Records};
+use self::rows::Dialect;
+use self::server::{DatabaseMap, Server, TlsFiles};
+use self::source::Source;
+use self::table::{SkipRows, TableOptions};
 use self::template::Template;
-use self::verify::Verifier;
-use super::load::{Keep, LoadStats, Loader};
 use super::run::{CommandResult, run};
 use crate::command::{CliError, CommandOutput, block_on, print_stderr};
 use crate::options::{ClientArgs, parse_path};
@@ -55,18 +58,36 @@ pub(crate) struct Import {
     /// attribute or column with the expiry, as a Unix time or a date (default zone: UTC)
     #[argh(option)]
     expires_from: Option<String>,
-    /// how to read a date such as 03/04/2027: day-first or month-first
-    #[argh(option, from_str_fn(parse_date_order))]
+    /// how to read a date such as 03/04/2027 or 28.03.15: day-first, month-first or year-first
+    #[argh(option, from_str_fn(DateOrder::parse))]
     dates: Option<DateOrder>,
-    /// only check the source, which needs no cluster
+    /// import this attribute or column as a counter, which an add can change (repeatable)
+    #[argh(option)]
+    counter: Vec<String>,
+    /// how a table quotes and escapes its cells: csv, csv-backslash, text or text-backslash
+    #[argh(option, from_str_fn(Dialect::parse))]
+    dialect: Option<Dialect>,
+    /// rows of a table to leave out: line numbers, later headers or the totals, as in 1-3,9,headers,totals
+    #[argh(option, from_str_fn(SkipRows::parse))]
+    skip_rows: Option<SkipRows>,
+    /// import the rows of a table that look like a header or totals
+    #[argh(switch)]
+    all_rows: bool,
+    /// import a Redis database under another number, such as 0:5 (repeatable)
+    #[argh(option, from_str_fn(DatabaseMap::parse))]
+    map_db: Vec<DatabaseMap>,
+    /// only check the source, which needs no cluster; with --prune, also count the keys that would be deleted
     #[argh(switch)]
     dry_run: bool,
     /// only compare the cluster with the source, and exit with 1 if they differ
     #[argh(switch)]
     verify: bool,
-    /// also delete all other keys of the imported Redis databases, including earlier copies of unsupported keys
+    /// also delete all other keys of the Redis databases that get keys, including earlier copies of unsupported keys
     #[argh(switch)]
     prune: bool,
+    /// delete keys without asking for confirmation
+    #[argh(switch)]
+    yes: bool,
     /// leave out the keys that sloop cannot hold, instead of failing
     #[argh(switch)]
     skip_unsupported: bool,
@@ -94,22 +115,6 @@ impl std::fmt::Debug for Import {
     }
 }
 
-fn parse_date_order(text: &str) -> Result<DateOrder, String> {
-    match text {
-        "day-first" => Ok(DateOrder::DayFirst),
-        "month-first" => Ok(DateOrder::MonthFirst),
-        _ => Err("choose day-first or month-first".to_owned()),
-    }
-}
-
-/// A source, and what it allows a comparison to conclude.
-struct Opened {
-    source: Arc<Source>,
-    /// Where keys that the source lacks count as extra.
-    scope: Option<Scope>,
-    has_exact_times: bool,
-}
-
 impl Import {
     pub(crate) fn run(self, node: ClientArgs) -> Result<CommandOutput, CliError> {
         if self.verify && (self.dry_run || self.prune || self.keep) {
@@ -119,19 +124,17 @@ impl Import {
             return Err(CliError::usage("--prune makes the cluster equal to the source: omit --keep"));
         }
         let opened = if self.is_url() { self.open_server()? } else { self.open_records()? };
-        if self.dry_run {
-            let Findings { keys, expired, unsupported, .. } = block_on(self.check(&opened.source))?;
-            if self.prune {
-                print_stderr("sloop: note: --verify names the keys that --prune would delete, as \"extra\"");
-            }
-            let counts = [("expired", expired), ("unsupported", unsupported)];
-            return Ok(self.summary(keys, "can be imported", &counts));
+        if self.dry_run && !self.prune {
+            return block_on(self.dry_run(&opened));
         }
         run(node, async |client| {
+            let output = |output| CommandResult { output, ..CommandResult::default() };
             if self.verify {
-                Box::pin(self.verify(client, opened)).await
+                Box::pin(self.verify(client, &opened)).await
+            } else if self.dry_run {
+                Box::pin(self.preview(client, &opened)).await.map(output)
             } else {
-                Box::pin(self.copy(client, opened)).await
+                Box::pin(self.copy(client, &opened)).await.map(output)
             }
         })
     }
@@ -148,29 +151,62 @@ impl Import {
         TlsFiles { ca: self.source_ca.as_deref(), cert: self.source_cert.as_deref(), key: self.source_key.as_deref() }
     }
 
+    fn record_options(&self) -> RecordOptions {
+        let skip = self.skip_rows.clone().unwrap_or_default();
+        RecordOptions {
+            key: self.key.clone(),
+            expires_from: self.expires_from.clone(),
+            date_order: self.dates,
+            counters: self.counter.clone(),
+            table: TableOptions { dialect: self.dialect, skip, all_rows: self.all_rows },
+        }
+    }
+
     fn open_server(&self) -> Result<Opened, CliError> {
-        let server = Server::new(&self.source, &self.tls_files())?;
-        if self.key.is_some() || self.expires_from.is_some() || self.dates.is_some() {
+        let server = Server::new(&self.source, &self.tls_files(), self.map_db.clone())?;
+        if self.record_options() != RecordOptions::default() {
             return Err(CliError::usage(
-                "Redis keys keep their names and TTLs: omit --key, --expires-from and --dates",
+                "Redis keys keep their names, types and TTLs: omit --key and the other options for records and tables",
             ));
         }
-        let session = server.connect()?;
-        if self.prune && session.is_shard {
+        let mut session = server.connect()?;
+        server.check_map(&session.info)?;
+        let is_shard = session.info.has("cluster_enabled", "1");
+        if self.prune && is_shard {
             return Err(CliError::usage("--prune would delete the keys of the other shards of this Redis Cluster"));
         }
-        if session.is_shard {
+        if session.info.has("role", "slave") || session.info.has("role", "replica") {
+            let risk = "the source is a replica, which may lag behind its primary";
+            if self.prune || self.verify {
+                return Err(CliError::usage(format!("{risk}: for --prune and --verify, give the primary's URL")));
+            }
+            print_stderr(&format!("sloop: note: {risk}, and does not know which commands that runs"));
+        }
+        if is_shard {
             print_stderr("sloop: note: this is one shard of a Redis Cluster: repeat the command for each primary");
         }
-        let databases = Vec::from_iter(session.databases.iter().filter_map(|number| Database::new(*number)));
-        let scope = (!session.is_shard).then_some(Scope(databases));
-        Ok(Opened { source: Arc::new(Source::Redis(server)), scope, has_exact_times: session.has_expire_time })
+        let missing_commands = session.missing_commands().map_err(|error| server.error(&error))?;
+        if !missing_commands.is_empty() {
+            let names = Vec::from_iter(missing_commands.iter().map(|(name, calls)| format!("{name} ({calls} calls)")));
+            print_stderr(&format!(
+                "sloop: warning: clients have sent the source commands that sloop lacks, and that will fail after the \
+                 switch: {}",
+                names.join(", ")
+            ));
+        }
+        let prefix = server.named.map_or(Some(&b"=db"[..]), |number| server.target(number).map(Database::prefix));
+        Ok(Opened {
+            source: Arc::new(Source::Redis(server, session.info.number("evicted_keys"))),
+            scope: prefix.filter(|_| !is_shard),
+            has_exact_times: session.has_expire_time,
+            missing_commands,
+        })
     }
 
     fn open_records(&self) -> Result<Opened, CliError> {
         let TlsFiles { ca, cert, key } = self.tls_files();
-        if self.prune || ca.or(cert).or(key).is_some() {
-            return Err(CliError::usage("--prune, --source-ca, --source-cert and --source-key need a Redis URL"));
+        if self.prune || !self.map_db.is_empty() || ca.or(cert).or(key).is_some() {
+            return Err(CliError::usage("--prune, --map-db and the options that start with --source need a Redis URL"));
         }
         if self.dates.is_some() && self.expires_from.is_none() {
             return Err(CliError::usage("--dates applies only to the column that --expires-from names"));
@@ -179,99 +215,7 @@ impl Import {
             return Err(CliError::usage("download the export first, as in `aws s3 sync s3://BUCKET/PREFIX ./export`"));
         }
         let path: PathBuf = parse_path(&self.source).map_err(CliError::usage)?;
-        let records = Records::open(&path, self.key.clone(), self.expires_from.clone(), self.dates)?;
-        Ok(Opened { source: Arc::new(Source::Records(records)), scope: None, has_exact_times: true })
-    }
-
-    /// Runs the first pass.
-    async fn check(&self, source: &Arc<Source>) -> Result<Findings, CliError> {
-        let findings = Reader::spawn(source, Pass::Check, "checking", Findings::default())?.finish().await;
-        findings
-            .and_then(|findings| self.unsupported_error(&findings).map_or(Ok(findings), Err))
-            .map_err(|error| CliError { message: format!("{}. Nothing was written", error.message), ..error })
-    }
-
-    fn unsupported_error(&self, findings: &Findings) -> Option<CliError> {
-        if findings.unsupported == 0 || self.skip_unsupported {
-            return None;
-        }
-        let message = format!(
-            "sloop cannot hold {} of the keys, which are named above: change them, or add --skip-unsupported",
-            findings.unsupported
-        );
-        Some(if self.dry_run || self.verify { CliError::negative(message) } else { CliError::failure(message) })
-    }
-
-    async fn copy(&self, client: Client, Opened { source, scope, .. }: Opened) -> Result<CommandResult, CliError> {
-        let mut reader = Reader::spawn(&source, Pass::Copy, "importing", self.check(&source).await?)?;
-        let mut loader = Loader::new(client, if self.keep { Keep::Values } else { Keep::Nothing }, None);
-        loader.expects_new_keys = true;
-        let result = async {
-            while let Some(batch) = reader.next_batch().await {
-                for (key, values) in batch {
-                    loader.write(key, values).await?;
-                }
-            }
-            reader.finish().await
-        };
-        let result = result.await;
-        let hint = "The import is incomplete: run it again for the rest. Writes in flight may still take effect";
-        let findings = loader.finish(result).await.map_err(|error| error.with_hint(hint))?;
-        loader.stats.check()?;
-        // A running server may have got such keys since the first pass.
-        if let Some(error) = self.unsupported_error(&findings) {
-            return Err(error.with_hint("The other keys were written, and none were pruned"));
-        }
-        let LoadStats { keys, written, replaced, deleted, expired_keys, .. } = loader.stats;
-        if self.prune
-            && let Some(scope) = scope
-        {
-            // The URL may name the wrong database, or the server may have lost its data since the first pass.
-            if findings.keys == 0 {
-                let error = CliError::failure("the source has no keys to import, so --prune would delete them all");
-                return Err(error.with_hint("Check the URL. To empty a database, use `sloop del --prefix`"));
-            }
-            let pruned = loader.prune(scope.prefix(), |key| !scope.is_extra(key, &findings)).await;
-            pruned.map_err(|error| error.with_hint(hint))?;
-        }
-        let written = written - deleted;
-        let counts = [
-            ("created", written - replaced),
-            ("replaced", replaced),
-            ("unchanged", keys - written - expired_keys),
-            ("expired", expired_keys),
-            ("deleted", loader.stats.deleted),
-            ("unsupported", findings.unsupported),
-        ];
-        Ok(CommandResult { output: self.summary(keys, "read", &counts), ..CommandResult::default() })
-    }
-
-    async fn verify(&self, client: Client, opened: Opened) -> Result<CommandResult, CliError> {
-        let Opened { source, scope, has_exact_times } = opened;
-        // Only a file can be malformed, and the comparison names the unsupported keys of a server.
-        let mut checked = Findings::default();
-        if matches!(*source, Source::Records(_)) {
-            checked = Reader::spawn(&source, Pass::Check, "checking", checked)?.finish().await?;
-        }
-        let mut verifier = Verifier::new(client, has_exact_times);
-        let findings = verifier.run(Reader::spawn(&source, Pass::Copy, "verifying", checked)?, scope.as_ref()).await?;
-        let Verifier { missing, different, extra, .. } = verifier;
-        let counts =
-            [("missing", missing), ("different", different), ("extra", extra), ("unsupported", findings.unsupported)];
-        let error = match missing + different + extra {
-            0 => self.unsupported_error(&findings),
-            count => Some(CliError::negative(format!("the cluster differs from the source in {count} of the keys"))),
-        };
-        Ok(CommandResult { output: self.summary(findings.keys, "compared", &counts), notes: vec![], error })
-    }
-
-    fn summary(&self, keys: u64, outcome: &str, counts: &[(&str, u64)]) -> CommandOutput {
-        if self.json {
-            let members =
-                counts.iter().chain(&[("keys", keys)]).map(|(name, count)| (*name, json!(count))).collect::<Json>();
-            return CommandOutput::json(&members);
-        }
-        let counts = Vec::from_iter(counts.iter().map(|(name, count)| format!("{count} {name}")));
-        CommandOutput::from(format!("{keys} keys {outcome}: {}\n", counts.join(", ")))
+        let source = Arc::new(Source::Records(Records::open(&path, self.record_options())?));
+        Ok(Opened { source, scope: None, has_exact_times: true, missing_commands: BTreeMap::new() })
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flate2::read::MultiGzDecoder;
 
+use super::item::Skip;
 use super::template::is_same_name;
 use crate::command::CliError;
 use crate::files::decode;
@@ -22,11 +23,18 @@ pub(super) const NOT_UTF8: &str = "this is binary data or text in a legacy encod
 /// Maximum number of names that an error lists.
 const MAX_LISTED_NAMES: usize = 50;
 
-/// The attributes of a record, each with its value unless that is null.
-pub(super) type Attributes = Vec<(Arc<str>, Option<Bytes>)>;
+pub(super) struct Attribute {
+    pub(super) name: Arc<str>,
+    /// Its value, unless that is null.
+    pub(super) value: Option<Bytes>,
+    /// Whether the source has types, and says that this is a number.
+    pub(super) is_number: bool,
+}
 
-/// Receives each record of a source, with the place at which it starts.
-pub(super) type VisitRecord<'a> = &'a mut dyn FnMut(Place, Attributes) -> Result<(), CliError>;
+pub(super) type Attributes = Vec<Attribute>;
+
+/// Receives each row of a source with the place at which it starts: a record, or the reason why it is not one.
+pub(super) type VisitRecord<'a> = &'a mut dyn FnMut(Place, Result<Attributes, Skip>) -> Result<(), CliError>;
 
 /// A line of a file.
 #[derive(Clone, Copy)]
@@ -86,6 +94,10 @@ pub(super) fn check_distinct<'a>(names: impl Iterator<Item = &'a str>) -> Result
         Some(pair) => Err(format!("the name {} occurs twice: rename or remove one", quote(pair[0]))),
         None => Ok(()),
     }
+}
+
+pub(super) fn has_digit(text: &str) -> bool {
+    text.bytes().any(|byte| byte.is_ascii_digit())
 }
 
 /// Quotes the start of a text for an error.

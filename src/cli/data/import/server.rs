@@ -1,5 +1,6 @@
 //! Connects to the Redis or Valkey server that is imported. No error contains its URL, which may have a password.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 use std::{env, fs, vec};
@@ -8,7 +9,7 @@ use redis::{
     Client, ClientTlsConfig, Cmd, Connection, ConnectionAddr, ErrorKind, FromRedisValue, IntoConnectionInfo,
     ProtocolVersion, RedisError, RedisResult, TlsCertificates, Value, cmd,
 };
-use sloop_resp::Database;
+use sloop_resp::{CommandId, Database};
 
 use crate::command::CliError;
 
@@ -21,6 +22,11 @@ const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 const URL_FORM: &str = "write it as redis://USER:PASSWORD@HOST:PORT/DATABASE, or with rediss:// for TLS, and \
                         percent-encode special characters in the password";
 
+/// The commands with which operators, replicas, client libraries and the import itself manage a server.
+const MANAGEMENT_COMMANDS: &str = "acl bgrewriteaof bgsave client cluster command config debug failover hpttl lastsave \
+                                   latency memory module monitor psync replconf replicaof role save slaveof slowlog \
+                                   sync";
+
 /// The PEM files for a server with TLS.
 pub(super) struct TlsFiles<'a> {
     pub(super) ca: Option<&'a Path>,
@@ -31,7 +37,48 @@ pub(super) struct TlsFiles<'a> {
 pub(super) struct Server {
     client: Client,
     /// The database that the URL names.
-    named: Option<i64>,
+    pub(super) named: Option<i64>,
+    /// The databases that `--map-db` gives another number.
+    map: Vec<DatabaseMap>,
+}
+
+/// A value of `--map-db`.
+#[derive(Clone, Copy)]
+pub(super) struct DatabaseMap {
+    from: i64,
+    to: Database,
+}
+
+impl DatabaseMap {
+    pub(super) fn parse(text: &str) -> Result<DatabaseMap, String> {
+        let parse = |(from, to): (&str, &str)| {
+            Some(DatabaseMap { from: from.parse().ok()?, to: Database::new(to.parse().ok()?)? })
+        };
+        text.split_once([':', '=']).and_then(parse).ok_or_else(|| "write FROM:TO, where TO is 0 to 15".to_owned())
+    }
+}
+
+/// A reply to `INFO`.
+pub(super) struct Info(String);
+
+impl Info {
+    fn fields(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.lines().filter_map(|line| line.split_once(':'))
+    }
+
+    pub(super) fn has(&self, name: &str, value: &str) -> bool {
+        self.fields().any(|field| field == (name, value))
+    }
+
+    /// Returns a number, or 0 if the server does not report it.
+    pub(super) fn number(&self, name: &str) -> u64 {
+        self.fields().find(|field| field.0 == name).and_then(|(_, value)| value.parse().ok()).unwrap_or(0)
+    }
+
+    /// Returns the databases that have keys, from lines such as `db0:keys=9,expires=2,avg_ttl=0,subexpiry=1`.
+    fn databases(&self) -> impl Iterator<Item = (i64, &str)> {
+        self.fields().filter_map(|(name, counts)| Some((name.strip_prefix("db")?.parse().ok()?, counts)))
+    }
 }
 
 /// A connection, and what the server has said about itself.
@@ -40,15 +87,15 @@ pub(super) struct Session {
     selected: i64,
     /// The databases to import, including empty ones.
     pub(super) databases: Vec<i64>,
-    /// Whether it is one shard of a Redis Cluster.
-    pub(super) is_shard: bool,
+    /// What it reported when the connection was opened.
+    pub(super) info: Info,
     pub(super) has_field_ttls: bool,
     /// Whether it has `PEXPIRETIME`, which came with Redis 7.
     pub(super) has_expire_time: bool,
 }
 
 impl Server {
-    pub(super) fn new(text: &str, tls: &TlsFiles) -> Result<Server, CliError> {
+    pub(super) fn new(text: &str, tls: &TlsFiles, map: Vec<DatabaseMap>) -> Result<Server, CliError> {
         let invalid = || CliError::usage(format!("the source is not a valid Redis URL: {URL_FORM}"));
         let url = redis::parse_redis_url(text).ok_or_else(invalid)?;
         let info = url.clone().into_connection_info().map_err(|_| invalid())?;
@@ -74,7 +121,30 @@ impl Server {
             None => Client::open(info),
         };
         let client = client.map_err(|error| CliError::usage(format!("cannot use TLS for the source: {error}")))?;
-        Ok(Server { client, named })
+        Ok(Server { client, named, map })
+    }
+
+    /// Returns the database of the cluster that gets the keys of one of the source.
+    pub(super) fn target(&self, number: i64) -> Option<Database> {
+        self.map.iter().find(|map| map.from == number).map(|map| map.to).or_else(|| Database::new(number))
+    }
+
+    /// Fails if `--map-db` names a database that is not imported, or merges two.
+    pub(super) fn check_map(&self, info: &Info) -> Result<(), CliError> {
+        let used = self.named.map_or_else(|| info.databases().map(|(number, _)| number).collect(), |named| vec![named]);
+        for (i, DatabaseMap { from, to }) in self.map.iter().enumerate() {
+            let problem = if !used.contains(from) {
+                "which has no keys to import".to_owned()
+            } else if self.map[..i].iter().any(|other| other.from == *from) {
+                "more than once".to_owned()
+            } else if let Some(other) = used.iter().find(|it| *it != from && self.target(**it) == Some(*to)) {
+                format!("but database {other} goes to {} too: map one of them elsewhere", to.number())
+            } else {
+                continue;
+            };
+            return Err(CliError::usage(format!("--map-db moves database {from} of the source, {problem}")));
+        }
+        Ok(())
     }
 
     pub(super) fn connect(&self) -> Result<Session, CliError> {
@@ -92,17 +162,24 @@ impl Server {
         let mut connection = self.client.get_connection_with_timeout(CONNECT_TIMEOUT)?;
         connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
         connection.set_write_timeout(Some(REPLY_TIMEOUT))?;
-        let info: String = cmd("INFO").query(&mut connection)?;
-        if info.lines().any(|line| line == "master_link_status:down") {
+        let info = Info(cmd("INFO").query(&mut connection)?);
+        if info.has("master_link_status", "down") {
             let reason = "it is a replica that has lost its primary, so it may lack keys: import the primary";
             return Err((ErrorKind::Client, reason).into());
         }
-        // The lines of the databases look like `db0:keys=9,expires=2,avg_ttl=0,subexpiry=1`.
-        let used: Vec<(i64, &str)> = Vec::from_iter(info.lines().filter_map(|line| {
-            let (number, counts) = line.strip_prefix("db")?.split_once(':')?;
-            Some((number.parse().ok()?, counts))
-        }));
-        let mut counts = used.iter().flat_map(|(_, counts)| counts.split(',')).filter_map(|it| it.split_once('='));
+        let has_field_ttls = info.databases().flat_map(|(_, counts)| counts.split(',')).any(|count| {
+            let (name, count) = count.split_once('=').unwrap_or_default();
+            ["subexpiry", "keys_with_volatile_items"].contains(&name) && count != "0"
+        });
+        // The replica of a shard redirects reads without the first. The second, since Redis 7.2, keeps them from
+        // changing which keys are evicted next. A server may reject either.
+        let read_only = info.has("cluster_enabled", "1").then_some(&["READONLY"][..]);
+        for words in read_only.into_iter().chain([&["CLIENT", "NO-TOUCH", "ON"][..]]) {
+            match Cmd::new().arg(words).exec(&mut connection) {
+                Err(error) if error.is_io_error() => return Err(error),
+                _ => {}
+            }
+        }
         let has_expire_time = match cmd("PEXPIRETIME").arg("").exec(&mut connection) {
             Err(error) if error.is_io_error() => return Err(error),
             result => result.err().is_none_or(|error| error.code() != Some("ERR")),
@@ -111,9 +188,8 @@ impl Server {
             connection,
             selected: self.client.get_connection_info().redis_settings().db(),
             databases: Vec::from_iter(self.named),
-            is_shard: info.lines().any(|line| line == "cluster_enabled:1"),
-            has_field_ttls: counts
-                .any(|(name, count)| ["subexpiry", "keys_with_volatile_items"].contains(&name) && count != "0"),
+            info,
+            has_field_ttls,
             has_expire_time,
         };
         if self.named.is_none() {
@@ -125,7 +201,7 @@ impl Server {
                 }
             }
             // A database with keys is never left out: if it cannot be selected, the import fails.
-            session.databases.extend(used.iter().map(|(number, _)| number));
+            session.databases.extend(session.info.databases().map(|(number, _)| number));
             session.databases.sort_unstable();
             session.databases.dedup();
         }
@@ -141,6 +217,9 @@ impl Server {
             failure("it rejected the user name or password")
         } else if error.code() == Some("NOAUTH") {
             failure(&format!("it needs a password: set {PASSWORD_VARIABLE}, or use redis://:PASSWORD@HOST"))
+        } else if let Some((node, slot)) = error.redirect_node() {
+            failure(&format!("it has keys of slot {slot}, but redirects to {node}, so the slot is being migrated"))
+                .with_hint("Wait for the resharding, or finish it with `redis-cli --cluster fix`")
         } else if text.contains("invalid peer certificate") {
             failure(&text).with_hint("Give its CA with --source-ca. To skip the check, end the URL with #insecure")
         } else if text.contains("CertificateRequired") {
@@ -165,6 +244,25 @@ impl Session {
 
     pub(super) fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> RedisResult<T> {
         command.query(&mut self.connection)
+    }
+
+    pub(super) fn current_info(&mut self, section: &str) -> RedisResult<Info> {
+        self.query(cmd("INFO").arg(section)).map(Info)
+    }
+
+    /// Returns the commands that clients have sent to the server and that sloop lacks, each with its number of calls.
+    pub(super) fn missing_commands(&mut self) -> RedisResult<BTreeMap<String, u64>> {
+        let info = self.current_info("commandstats")?;
+        // A line looks like `cmdstat_pfadd:calls=7,usec=20`, and a subcommand like `cmdstat_script|load`.
+        let calls = info.fields().filter_map(|(name, counts)| {
+            Some((name.strip_prefix("cmdstat_")?, counts.strip_prefix("calls=")?.split(',').next()?.parse().ok()?))
+        });
+        let is_missing = |name: &str| {
+            !CommandId::all().any(|id| id.name() == name)
+                && !MANAGEMENT_COMMANDS.split(' ').any(|it| name.split('|').next() == Some(it))
+        };
+        let missing = calls.filter(|(name, calls)| *calls > 0 && is_missing(name));
+        Ok(missing.map(|(name, calls)| (name.replace('|', " ").to_uppercase(), calls)).collect())
     }
 
     /// Sends commands together, and returns their replies, of which some may be errors.

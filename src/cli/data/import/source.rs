@@ -1,21 +1,20 @@
-//! Runs the passes over a source on another thread, and keeps count of what they find.
+//! Runs the passes over a source on another thread.
 
 use std::sync::Arc;
 use std::time::Duration;
 use std::{mem, thread};
 
 use sloop_client::Key;
-use sloop_resp::Database;
 use sloop_wire::message::SavedValue;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::item::{Item, Pass, Visit, expires_at, now};
+use super::findings::Findings;
+use super::item::{Pass, Visit};
 use super::records::Records;
 use super::scan::Scan;
 use super::server::Server;
 use crate::command::{CliError, PROGRESS_INTERVAL, print_stderr};
-use crate::data::key_set::KeySet;
 
 /// Limits on the keys that are handed over together, and on the size of their values.
 const MAX_BATCH_KEYS: usize = 256;
@@ -27,37 +26,9 @@ const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 pub(super) type Batch = Vec<(Key, Vec<SavedValue>)>;
 
 pub(super) enum Source {
-    Redis(Server),
+    /// A server, and how many keys it had evicted before the import.
+    Redis(Server, u64),
     Records(Records),
-}
-
-/// What a pass has found.
-#[derive(Default)]
-pub(super) struct Findings {
-    /// Number of keys that sloop can hold, and how many of those are known to have expired.
-    pub(super) keys: u64,
-    pub(super) expired: u64,
-    /// Number of keys that it cannot hold.
-    pub(super) unsupported: u64,
-    /// The unsupported keys that any pass has named.
-    named: KeySet,
-    /// The keys of a server that were copied.
-    copied: KeySet,
-}
-
-/// The databases that a server is authoritative for.
-pub(super) struct Scope(pub(super) Vec<Database>);
-
-impl Scope {
-    /// Returns a prefix of all their keys.
-    pub(super) fn prefix(&self) -> &'static [u8] {
-        if let [only] = self.0[..] { only.prefix() } else { b"=db" }
-    }
-
-    /// Returns whether a key of the cluster is in one of the databases, but was not copied from the source.
-    pub(super) fn is_extra(&self, key: &Key, findings: &Findings) -> bool {
-        Database::of(key).is_some_and(|database| self.0.contains(&database)) && !findings.copied.contains(key)
-    }
 }
 
 /// A pass in progress.
@@ -103,32 +74,19 @@ impl Source {
         batches: mpsc::Sender<Batch>,
     ) -> Result<Findings, CliError> {
         let total = if earlier.keys > 0 { format!(" of {}", earlier.keys) } else { String::new() };
-        let mut findings = Findings { named: earlier.named, ..Findings::default() };
-        // A scan may return a key twice.
-        let is_scan = pass == Pass::Copy && matches!(self, Source::Redis(_));
+        let mut findings = earlier.next_pass(pass, matches!(self, Source::Redis(..)));
         let send = |batch| batches.blocking_send(batch).map_err(|_| CliError::failure("the import has stopped"));
         let (mut batch, mut bytes, mut due) = (vec![], 0, Instant::now() + PROGRESS_DELAY);
-        self.read(pass, &mut |item| {
+        let evicted = self.read(pass, &mut |item| {
             if Instant::now() >= due {
                 print_stderr(&format!("sloop: {verb}: {}{total} keys", findings.keys));
                 due = Instant::now() + PROGRESS_INTERVAL;
             }
-            match item {
-                Item::Unsupported { name, reason } => {
-                    findings.unsupported += 1;
-                    if findings.named.insert(&name) {
-                        print_stderr(&format!("sloop: unsupported: {name}: {reason}"));
-                    }
-                }
-                Item::Key(key, _) if is_scan && !findings.copied.insert(&key) => {}
-                Item::Key(key, values) => {
-                    findings.keys += 1;
-                    findings.expired += u64::from(expires_at(&values).is_some_and(|time| time <= now()));
-                    if pass == Pass::Copy {
-                        bytes += values.iter().map(SavedValue::bytes).sum::<usize>();
-                        batch.push((key, values));
-                    }
-                }
+            if let Some((key, values)) = findings.add(item)
+                && pass == Pass::Copy
+            {
+                bytes += values.iter().map(SavedValue::bytes).sum::<usize>();
+                batch.push((key, values));
             }
             if batch.len() == MAX_BATCH_KEYS || bytes >= MAX_BATCH_BYTES {
                 bytes = 0;
@@ -137,21 +95,25 @@ impl Source {
             Ok(())
         })?;
         send(batch)?;
+        findings.finish(evicted);
         Ok(findings)
     }
 
-    fn read(&self, pass: Pass, visit: Visit) -> Result<(), CliError> {
-        let server = match self {
-            Source::Records(records) => return records.read(pass, visit),
-            Source::Redis(server) => server,
+    /// Visits every item, and returns how many keys the source has evicted since the import started.
+    fn read(&self, pass: Pass, visit: Visit) -> Result<u64, CliError> {
+        let (server, evicted_before) = match self {
+            Source::Records(records) => return records.read(pass, visit).map(|()| 0),
+            Source::Redis(server, evicted) => (server, *evicted),
         };
         let mut session = server.connect()?;
         for database in session.databases.clone() {
-            let mut scan = Scan::start(&mut session, database, pass).map_err(|error| server.error(&error))?;
+            let scan = Scan::start(&mut session, database, server.target(database), pass);
+            let mut scan = scan.map_err(|error| server.error(&error))?;
             while let Some(items) = scan.next_items().map_err(|error| server.error(&error))? {
                 items.into_iter().try_for_each(&mut *visit)?;
             }
         }
-        Ok(())
+        let stats = session.current_info("stats").map_err(|error| server.error(&error))?;
+        Ok(stats.number("evicted_keys").saturating_sub(evicted_before))
     }
 }

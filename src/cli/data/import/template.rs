@@ -40,6 +40,11 @@ impl Template {
         self.parts.iter().map(|(_, name)| name.as_str())
     }
 
+    /// Returns whether a placeholder names this attribute.
+    pub(super) fn uses(&self, attribute: &str) -> bool {
+        self.names().any(|wanted| is_same_name(attribute, wanted))
+    }
+
     pub(super) fn render<'a>(&self, value: impl Fn(&str) -> Result<&'a [u8], String>) -> Result<Vec<u8>, String> {
         let mut key = Vec::with_capacity(64);
         for (literal, name) in &self.parts {

@@ -1,19 +1,15 @@
 //! `sloop import --verify`.
 
-use futures_util::future::join_all;
-use sloop_client::{Client, Entry, Key};
+use sloop_client::{Client, Entry};
 use sloop_wire::message::SavedValue;
 
+use super::findings::Findings;
 use super::item::{expires_at, have_same_contents, now};
-use super::source::{Findings, Reader, Scope};
+use super::source::Reader;
 use crate::command::{CliError, print_stderr};
 use crate::data::dump_format;
-use crate::data::key_set::FullListing;
+use crate::data::key_set::{CLOCK_TOLERANCE_MS, read_keys};
 use crate::data::retry::with_retries;
-use crate::data::run::key_error;
-
-/// How far apart two clocks may be, in milliseconds. A key that expires within this time may be gone already.
-const CLOCK_TOLERANCE_MS: i64 = 1_000;
 
 /// Compares a cluster with a source, and names each key that differs.
 pub(super) struct Verifier {
@@ -30,26 +26,21 @@ impl Verifier {
         Verifier { client, has_exact_times, missing: 0, different: 0, extra: 0 }
     }
 
-    pub(super) async fn run(&mut self, mut reader: Reader, scope: Option<&Scope>) -> Result<Findings, CliError> {
+    /// Compares the keys of the source. If it has a `scope`, the other keys with that prefix may be extra.
+    pub(super) async fn run(&mut self, mut reader: Reader, scope: Option<&[u8]>) -> Result<Findings, CliError> {
         let client = self.client.clone();
         let quorum = with_retries(|| client.cluster_wide_quorum()).await?;
         while let Some(batch) = reader.next_batch().await {
-            let get = |key: &Key| {
-                if key.is_linearizable() { client.get(key) } else { client.get(key).strict().quorum(quorum) }
-            };
-            let entries = join_all(batch.iter().map(|(key, _)| with_retries(move || get(key)))).await;
-            for ((key, values), entry) in batch.into_iter().zip(entries) {
-                self.compare(&entry.map_err(|error| key_error(&key, &error))?, values);
+            let (keys, expected): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+            for (entry, values) in read_keys(&client, &keys, quorum).await?.iter().zip(expected) {
+                self.compare(entry, values);
             }
         }
         let findings = reader.finish().await?;
-        if let Some(scope) = scope {
-            let mut listing = Box::pin(FullListing::start(&client, scope.prefix())).await?;
-            while let Some(page) = listing.next_page().await? {
-                for key in page.iter().filter(|key| scope.is_extra(key, &findings)) {
-                    print_stderr(&format!("sloop: extra: {key}"));
-                    self.extra += 1;
-                }
+        if let Some(prefix) = scope {
+            for key in findings.extra_keys(&client, prefix).await? {
+                print_stderr(&format!("sloop: extra: {key}"));
+                self.extra += 1;
             }
         }
         Ok(findings)

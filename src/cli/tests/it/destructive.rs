@@ -127,6 +127,31 @@ fn restoring_expired_value_leaves_key_absent() {
 }
 
 #[test]
+fn unnamed_keys_are_counted_before_they_are_deleted() {
+    let shell = Shell::start();
+    shell.run(0, &["backup", "create", "backup"]);
+    shell.run(0, &["backup", "create", "empty", "--prefix", "other:"]);
+    let expired = r#"{"key":"cart:1","siblings":[{"value":"v","expiresAtMillis":7}]}"#;
+    shell.forge_backup("old", &format!("{DUMP_HEADER}{expired}\n{{\"keys\":1}}\n"));
+    shell.put_all("newer");
+    shell.node.put("other:1", "newer");
+    for (code, command, expected) in [
+        (2, "del --all", "This deletes 4 keys"),
+        (2, "del --prefix cart:", "This deletes 2 keys that begin with \"cart:\""),
+        (2, "backup restore backup --prune", "This deletes 1 keys that the backup does not have"),
+        (2, "backup restore old", "This deletes 1 keys that are deleted or expired in the backup"),
+        (5, "backup restore empty --prune --yes", "the backup has no keys"),
+    ] {
+        let output = shell.run(code, &Vec::from_iter(command.split(' ')));
+        assert!(output.contains(expected), "{command}: {output}");
+    }
+    assert_eq!(shell.values(), ["newer"; 3]);
+    assert_eq!(shell.node.values("other:1"), ["newer"]);
+    assert!(shell.run(0, &["backup", "restore", "backup", "--prune", "--yes"]).contains("This deletes 1 keys"));
+    assert_eq!(shell.node.get("/kv/other:1").status, 404);
+}
+
+#[test]
 fn url_is_not_taken_for_a_path() {
     let shell = Shell::start();
     for command in [

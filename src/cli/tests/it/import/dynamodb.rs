@@ -57,6 +57,27 @@ fn every_type_becomes_a_field() {
 }
 
 #[test]
+fn only_seconds_under_the_exact_name_expire_an_item() {
+    let target = Target::start();
+    #[expect(clippy::disallowed_methods, reason = "DynamoDB ignores old TTLs")]
+    let past = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs() - 86_400;
+    let items = [
+        user("expired", past),
+        user("millis", 1_000 * past),
+        json!({"id": {"S": "string"}, "ttl": {"S": past.to_string()}}),
+        json!({"id": {"S": "text"}, "ttl": {"S": "soon"}}),
+        json!({"id": {"S": "capitals"}, "TTL": {"N": past.to_string()}}),
+        json!({"id": {"S": "none"}, "views": {"N": "41"}}),
+    ];
+    let path = export(&target, &[&items]);
+    target.assert_rejected(&path, "--key {id} --expires-from Ttl", &["which no record has"]);
+    let counts = target.import(&path, &format!("{OPTIONS} --counter views --json")).expect_code(0).json();
+    assert_eq!(["keys", "created", "expired", "ignoredExpiries"].map(|name| counts[name].clone()), [6, 5, 1, 4]);
+    assert_eq!(target.get("user:millis")["fieldsExpireAtMillis"], Value::Null);
+    assert_eq!(target.get("user:none")["counters"], json!({"views": 41}));
+}
+
+#[test]
 fn incomplete_or_other_export_is_rejected() {
     let target = Target::start();
     let summary = |members: &str| format!("{{\"itemCount\":2,{members}}}").into_bytes();

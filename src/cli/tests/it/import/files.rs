@@ -34,15 +34,12 @@ fn table_as_people_save_it_imports_like_a_clean_one() {
         format!("SKU,,\n{CLEAN}"),
         format!("{CLEAN}(2 rows)\n"),
         format!("```csv\n{CLEAN}```\n"),
-        format!("{CLEAN}Total,,3.10\n,,\n"),
         CLEAN.replace("007", ",,EUR\n007"),
-        CLEAN.replace("008", "\u{feff}\"sku\",\"name\",\"price\"\n008"),
         format!("\u{feff}{}", CLEAN.replace('\n', "\r\n")),
         CLEAN.replace('\n', "\r"),
         CLEAN.trim_end().to_owned(),
         CLEAN.replace('\n', "\n\n  \n,,\n"),
         CLEAN.replace("sku,name", " sku ,\"name\" "),
-        CLEAN.replace("008", "\u{feff}sku,name,price\n008"),
         format!("\"Q1\" prices, by \"SKU\n,,\n# Exported: today\n{CLEAN}"),
     ];
     let mut files = Vec::from_iter(texts.map(|text| ("a.csv", text.into_bytes())));
@@ -60,32 +57,22 @@ fn table_as_people_save_it_imports_like_a_clean_one() {
 #[test]
 fn table_may_have_one_column_or_numbers_as_names() {
     let target = Target::start();
-    target.import(&target.file("a.csv", "Products\nsku\n007\n(1 row)\n"), "--key {sku}").ok();
+    target.import(&target.file("a.csv", "Products\n\nsku\n007\n"), "--key {sku}").ok();
     target.import(&target.file("a.csv", "Sales,,\nsku,2026,2027\n008,1,2\n"), "--key {sku}").ok();
     assert_eq!(target.keys(), ["007", "008"]);
     assert_eq!(target.get("008")["fields"], json!({"sku": "008", "2026": "1", "2027": "2"}));
 }
 
 #[test]
-fn totals_are_ignored_only_if_they_add_up_and_come_last() {
-    let target = Target::start();
-    let import = |text: &str| target.import(&target.file("a.csv", text), "--key {id}");
-    import("id;n;v\n1;2;1.299,50 €\n2;;-0,3 €\nSumme;2;1.299,20 €\n").expect_error(0, "line 4 has the totals");
-    import("v,w,id\n,$,\na,\"1,000.1\",3\nb,0.2,4\nTotal:,1000.30\n").expect_error(0, "line 2 has units");
-    import("id,v\n5,kg\n6,2\n7,3\nsum,5\n8,4\n").ok();
-    assert_eq!(target.keys(), ["1", "2", "3", "4", "5", "6", "7", "8", "sum"]);
-}
-
-#[test]
 fn json_as_people_save_it_imports_like_clean_lines() {
     let target = Target::start();
     let (first, second) = (r#"{"id": 1, "note": "a, ] // NaN \"}\\"}"#, r#"{"id": 2, "sizes": [1.50, {"a b": true}]}"#);
-    let indented = "{\r\n  \"id\": 2, // new\r\n  \"sizes\": [\r\n    1.50,\r\n    {\"a b\": true},\r\n  ],\r\n}";
+    let indented = "{\r\n  \"id\": 2,\r\n  \"sizes\": [\r\n    1.50,\r\n    {\"a b\": true}\r\n  ]\r\n}";
     let files = [
         ("a.jsonl", format!("{first}\n{second}\n")),
         ("a.jsonl", format!("{first},\n{second},\n")),
         ("a.jsonl", format!("```jsonl\n{first}\n{second}\n```")),
-        ("a.jsonl", format!("// {{\"id\": 3}}\n# today\r{first}\n/* 2\n **/ {second}")),
+        ("a.jsonl", format!("// orders\n# today\r{first}\n{second}")),
         ("a.json", format!("{first}\n{indented}")),
         ("a.json", format!("[{first}]\n[]\n[{second}]")),
         ("orders", format!("[\n  {first},\n{indented}\n]\n")),
@@ -97,8 +84,6 @@ fn json_as_people_save_it_imports_like_clean_lines() {
         assert_eq!(fields(1), json!({"id": "1", "note": "a, ] // NaN \"}\\"}), "file {i}");
         assert_eq!(fields(2), json!({"id": "2", "sizes": "[1.50,{\"a b\":true}]"}), "file {i}");
     }
-    target.import(&target.file("a.json", r#"{"id": 1, "a": NaN, "b": -Infinity, "c": [Infinity]}"#), "--key {id}").ok();
-    assert_eq!(target.get("1")["fields"], json!({"id": "1", "a": "NaN", "b": "-Infinity", "c": "[\"Infinity\"]"}));
 }
 
 #[test]
@@ -132,7 +117,7 @@ fn malformed_file_is_rejected_with_line_and_cause() {
         ("a.csv", b"id,v\nBP,0\nShell,0\nTotal,0\n", &["line 4", "totals"]),
         ("a.csv", b"id,v\n,Bolt\n2,Nut\n", &["line 2", "\"id\" is empty"]),
         ("a.csv", b"id,v\n,5\n2,6\n", &["line 2", "\"id\" is empty"]),
-        ("a.csv", b"no,kind\n1,ID\n2,passport\n", &["line 1", "the columns are \"no\", \"kind\""]),
+        ("a.csv", b"no,kind\n1,ID\n2,passport\n", &["line 2", "line 1, which has \"no\", \"kind\""]),
         ("a.csv", b"| id | v |\n|----|---|\n| 1  | a |\n", &["line 2", "save it as CSV"]),
         ("a.csv", b" id | v \n----+---\n  1 | a\n(1 row)\n", &["line 2", "psql --csv"]),
         ("a.csv", b"id,v\n1,a\n(2 rows)\n", &["line 3", "1 cells"]),
@@ -142,9 +127,9 @@ fn malformed_file_is_rejected_with_line_and_cause() {
         ("a.jsonl", b"\n", &["a.jsonl: the file is empty"]),
         ("a.jsonl", b"{\"id\":1}\n\n{\"id\": 3, \"sta", &["a.jsonl, line 3", "truncated"]),
         ("a.jsonl", b"{\"id\":1}\n{\"id\":2 3}\n", &["line 2", "invalid JSON near", "2 3"]),
-        ("a.jsonl", b"{\"id\":1}\r\n{\"id\":\"a\r\n{\"id\":3}\r\n", &["line 2", "truncated"]),
+        ("a.jsonl", b"{\"id\":1}\r\n{\"id\":\"a\r\n{\"id\":3}\r\n", &["line 2", "invalid JSON"]),
         ("a.jsonl", b"{\"id\":1}\r{\"id\":2\r{\"id\":3}\r", &["line 2", "invalid JSON"]),
-        ("a.jsonl", b"{\"id\":1}\n/* a\n{\"id\":2}\n", &["line 2", "comment has no end"]),
+        ("a.jsonl", b"{\"id\":1}\n/* a\n{\"id\":2}\n", &["line 2", "must be an object"]),
         ("a.jsonl", b"{\"id\":1}\nDone\n", &["line 2", "\"Done\"", "must be an object"]),
         ("a.jsonl", b"{\"id\":\"cr\xe8me\"}\n", &["line 1", "UTF-8"]),
         ("a.jsonl", b"{\"id\":1}\n{\"sku\":2}\n", &["line 2", "needs the attribute \"id\"", "\"sku\""]),
@@ -177,6 +162,7 @@ fn expiry_has_the_usual_spellings() {
         (0, "Thu, 04 Mar 2077 00:00:00 GMT|Thu Mar  4 00:00:00 UTC 2077|2077-03-04 01:00:00+01|Mar 4, 2077 12:00 AM"),
         (0, "Thu Mar 04 2077 01:00:00 GMT+0100 (Central European Standard Time)|2077-03-04 00:00:00 +0000 UTC"),
         (250, "3382041600.25|2077-03-04T00:00:00.250999Z"),
+        (11 * HOUR, "2077-03-05+13:00|2077-03-04-11:00"),
         (12 * HOUR, "2077-03-04 12:00:00 PM|2077-03-04T12:00"),
         (9 * 24 * HOUR, "13/03/2077|3/13/2077|13-03-2077"),
     ];
@@ -205,11 +191,15 @@ fn short_years_and_placeholders_are_understood() {
     };
     let expected = import("2067-03-14", "");
     assert!(expected.is_some());
-    for text in ["14.03.67", "14-Mar-67", "Mar 14, 67", "3/14/67", "03/14/67 12:00 AM"] {
-        assert_eq!(import(text, ""), expected, "{text}");
+    for (order, texts) in
+        [("day", "14.03.67|14-Mar-67|14/03/67"), ("month", "Mar 14, 67|03/14/67 12:00 AM"), ("year", "67.03.14")]
+    {
+        for text in texts.split('|') {
+            assert_eq!(import(text, &format!("--dates {order}-first")), expected, "{text}");
+        }
     }
-    assert_eq!(import("14/03/67", "--dates day-first"), expected);
-    for text in ["NULL", "\\N", "infinity", "Never", "9999-12-31", "253402300799", "253402300799999", "9999999999"] {
+    let unset = "0001-01-01|0001-01-01 00:00:00 +0000 UTC|1/1/0001 12:00:00 AM|00010101|0000-00-00 00:00:00";
+    for text in unset.split('|').chain("NULL|infinity|Never|2999-12-31|253402300799999|9999999999".split('|')) {
         assert_eq!(import(text, ""), None, "{text}");
     }
 }
@@ -223,6 +213,9 @@ fn ambiguous_expiry_is_not_guessed() {
         ("03/04/2077", "--dates day-first"),
         ("3/14/77", "four digits"),
         ("27/03/04", "--dates day-first"),
+        ("28.03.15", "--dates year-first"),
+        ("14-Mar-67", "--dates day-first"),
+        ("1970-01-01T00:00:00Z", "may mean never"),
         ("3600", "duration"),
         ("47921", "format the column as dates"),
         ("604800000", "duration"),
@@ -250,7 +243,9 @@ fn other_dates_settle_the_order_if_they_agree() {
         target.file("a.csv", format!("id,ttl\n{rows}"))
     };
     let options = "--key {id} --expires-from ttl";
-    for dates in ["04/03/2077 14/03/2077 03/14/2077", "04/03/2077 14.03.2077 2077-03-14 05/05/2077"] {
+    for dates in
+        ["04/03/2077 14/03/2077 03/14/2077", "04/03/2077 14.03.2077 2077-03-14 05/05/2077", "28/03/15 14/03/2077"]
+    {
         target.assert_rejected(&file(dates), options, &["line 2", "--dates day-first"]);
     }
     for dates in ["04/03/2077 14/03/2077", "3/4/2077 3/14/2077"] {
@@ -287,14 +282,13 @@ fn first_pass_names_exactly_the_keys_beyond_a_limit() {
         wide("=f", 1_025),
         json!({"id": "g".repeat(1_041)}).to_string(),
         json!({"id": "h", "": 1}).to_string(),
-        json!({"id": "i", "ttl": "2999-12-31"}).to_string(),
     ];
     let (file, options) = (target.file("a.jsonl", lines.join("\n")), "--key {id} --expires-from ttl");
-    let named = ["line 4", "line 5", "line 6", "line 7", "line 8", "line 9", "cannot hold 6 of the keys"];
+    let named = ["line 4", "line 5", "line 6", "line 7", "line 8", "cannot hold 5 of the keys"];
     target.assert_rejected(&file, options, &named);
     let dry_run = || sloop(&["import", &file, "--dry-run", "--key", "{id}", "--expires-from", "ttl"]);
-    dry_run().run().expect_error(1, "line 9");
-    assert_eq!(dry_run().arg("--skip-unsupported").run().ok(), "3 keys can be imported: 0 expired, 6 unsupported\n");
+    dry_run().run().expect_error(1, "line 8");
+    assert_eq!(dry_run().arg("--skip-unsupported").run().ok(), "3 keys can be imported: 0 expired, 5 unsupported\n");
     target.import(&file, &format!("{options} --skip-unsupported")).expect_error(0, "line 4");
     assert_eq!(target.keys(), ["=c", "a", "b"]);
     target.import(&file, &format!("{options} --verify")).expect_error(1, "cannot hold");
@@ -312,7 +306,10 @@ fn verify_names_what_a_repeat_repairs() {
         target.import(&target.file("a.csv", format!("id,ttl,v\n2,,b\n3,{LATER},c\n")), &options).ok();
         let file = target.file("a.csv", format!("id,ttl,v\n{new}1,,a\n2,,b\n3,{LATER},d\n"));
         let verified = target.import(&file, &format!("{options} --verify")).expect_code(1);
-        assert_eq!(verified.json(), json!({"keys": 393, "missing": 390, "different": 2, "extra": 0, "unsupported": 0}));
+        assert_eq!(
+            ["keys", "missing", "different", "extra"].map(|name| verified.json()[name].clone()),
+            [393, 390, 2, 0]
+        );
         verified.expect_error(1, &format!("different value: \"{prefix}3\"")).expect_error(1, "missing: ");
         let changes = |options: &str| {
             let counts = target.import(&file, options).expect_code(0).json();
@@ -323,6 +320,40 @@ fn verify_names_what_a_repeat_repairs() {
         target.import(&file, &format!("{options} --verify")).ok();
         target.import(&file, &format!("--key {prefix}{{id}} --verify")).expect_error(1, "different expiry");
     }
+}
+
+#[test]
+fn expired_record_deletes_a_live_key_only_with_consent() {
+    let target = Target::start();
+    let file = target.file("a.csv", "Users\nid,ttl\n1,2020-01-01\n2,2020-01-01\n\n3,2999-01-01\n");
+    let options = "--key {id} --expires-from ttl";
+    target.node.put("1", "live");
+    target.import(&file, options).expect_error(2, "This deletes 1 keys that have expired in the source");
+    assert_eq!(target.keys(), ["1"]);
+    let summary = target.import(&file, &format!("{options} --yes")).ok();
+    let expected = "3 keys read: 1 created, 0 replaced, 0 unchanged, 2 expired, 1 deleted, 0 unsupported\n\
+                    skipped: 1 lines above the header, 1 empty rows\n1 keys never expire";
+    assert!(summary.starts_with(expected), "{summary}");
+    assert_eq!(target.keys(), ["3"]);
+}
+
+#[test]
+fn counter_can_be_added_to_and_is_not_doubled() {
+    let target = Target::start();
+    let file = target.file("a.csv", format!("id,views,ttl\na,41,{LATER}\nb,0,\n"));
+    target.import(&file, "--key {id} --dry-run").expect_error(0, "--counter");
+    let options = "--key {id} --counter views --expires-from ttl --json";
+    for unchanged in [0, 2] {
+        assert_eq!(target.import(&file, options).expect_code(0).json()["unchanged"], unchanged);
+    }
+    target.node.run(&["patch", "a", "--add", "views=1"]).ok();
+    assert_eq!(
+        (&target.get("a")["counters"], &target.get("a")["fields"]["views"]),
+        (&json!({"views": 42}), &Value::Null)
+    );
+    target.import(&file, options).ok();
+    assert_eq!(target.get("a")["counters"], json!({"views": 41}));
+    target.import(&file, &format!("{options} --verify")).ok();
 }
 
 #[test]

@@ -61,11 +61,11 @@ fn cut_over_copies_verifies_and_prunes() {
     }
     let expected = everything(&mut source);
 
-    run(&mut source, "RPUSH jobs a; SADD tags a; XADD log * a b; SETRANGE huge 10485760 x; SET far 1 EX 9999999999");
+    run(&mut source, "RPUSH jobs a; SADD tags a; XADD log * a b; SETRANGE huge 10485760 x");
     run(&mut source, &format!("HSET wide {0}; ZADD long {0}; SET {1} 1", pairs(1_025), "k".repeat(1_036)));
     cmd("HSET").arg(&["heavy", "f", &"x".repeat(10 << 20)]).exec(&mut source).unwrap();
     run(&mut source, "SELECT 16; SET high 1; SELECT 0");
-    let names = ["jobs", "tags", "log", "huge", "far", "wide", "long", "kkk", "heavy", "high", "cannot hold 10 "];
+    let names = ["jobs", "tags", "log", "huge", "wide", "long", "kkk", "heavy", "high", "cannot hold 9 "];
     target.assert_rejected(&url, "", &names);
     target.import(&url, "--dry-run --skip-unsupported").expect_error(0, "wide");
     assert_eq!(target.keys(), [""; 0]);
@@ -73,27 +73,27 @@ fn cut_over_copies_verifies_and_prunes() {
     assert!(everything(&mut copy) == expected);
     target.import(&url, "--verify --skip-unsupported").ok();
 
-    run(&mut source, &format!("DEL jobs tags log huge far wide long heavy {}", "k".repeat(1_036)));
-    run(&mut source, "HDEL user note; DEL 7; PERSIST a; SET new 1; SELECT 16; FLUSHDB; SELECT 3; FLUSHDB; SELECT 0");
+    run(&mut source, &format!("DEL jobs tags log huge wide long heavy {}", "k".repeat(1_036)));
+    run(&mut source, "HDEL user note; DEL 7; PERSIST a; SET new 1; SELECT 16; FLUSHDB; SELECT 3; RENAME a b; SELECT 0");
     let error = target.import(&url, "--verify").expect_code(1).stderr;
     for line in ["value: \"=db0/user", "extra: \"=db0/7", "expiry: \"=db0/a", "missing: \"=db0/new", "extra: \"=db3/a"]
     {
-        assert!(error.contains(line) && error.contains("in 5 of the keys"), "{error}");
+        assert!(error.contains(line) && error.contains("in 6 of the keys"), "{error}");
     }
     for key in ["=db", "=db16/a", "=mine", "plain"] {
         target.node.put(key, "stays");
     }
-    assert_eq!(target.import(&format!("{url}/0"), "--prune --json").expect_code(0).json()["deleted"], 1);
-    assert_eq!(target.import(&url, "--prune --json").expect_code(0).json()["deleted"], 1);
+    assert_eq!(target.import(&format!("{url}/0"), "--prune --yes --json").expect_code(0).json()["deleted"], 1);
+    assert_eq!(target.import(&url, "--prune --yes --json").expect_code(0).json()["deleted"], 1);
     assert!(everything(&mut copy) == everything(&mut source));
-    assert_eq!(target.keys().iter().filter(|key| !key.starts_with("=db0/")).count(), 4);
+    assert_eq!(target.keys().iter().filter(|key| !key.starts_with("=db0/")).count(), 5);
 
     // The order of a hash is no difference.
     run(&mut source, "HDEL full 0; HSET full 0 0");
     target.import(&url, "--verify").ok();
     let keys = target.keys();
-    run(&mut source, "FLUSHDB; SELECT 3; SET a 1");
-    target.import(&format!("{url}/0"), "--prune").expect_error(5, "no keys to import");
+    run(&mut source, "FLUSHDB; SELECT 3");
+    target.import(&format!("{url}/0"), "--prune --yes").expect_error(5, "no keys to import");
     run(&mut source, "FLUSHALL");
     target.import(&url, "--prune").expect_error(5, "no keys to import");
     assert_eq!(target.keys(), keys);
@@ -101,6 +101,82 @@ fn cut_over_copies_verifies_and_prunes() {
     let gone = private_address();
     run(&mut source, &format!("SET a 1; REPLICAOF {} {}", gone.ip(), gone.port()));
     target.import(&url, "--prune").expect_error(5, "lost its primary");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn second_server_deletes_nothing_unasked() {
+    let (target, (_server, url)) = (Target::start(), start(&[]));
+    let mut source = connect(&url);
+    run(&mut source, "SET flag 1 EX 9999999999");
+    run(&mut connect(&format!("redis://{}", target.node.redis())), "MSET a 1 b 2; SET c 3 PX 1; SELECT 5; SET d 4");
+    let warning = "This deletes 2 keys of database 0";
+    let preview = target.import(&url, "--prune --dry-run --json").expect_error(0, warning);
+    assert_eq!(preview.json()["extra"], 2);
+    target.import(&url, "--prune").expect_error(2, warning).expect_error(2, "--yes");
+    assert_eq!(target.node.get("/kv/=db0/flag").status, 404);
+
+    assert_eq!(target.import(&url, "--prune --map-db 0:1 --json").expect_code(0).json()["ignoredExpiries"], 1);
+    target.import(&url, "--verify --map-db 0:1").ok();
+    let statuses =
+        || ["=db0/a", "=db0/flag", "=db1/flag", "=db5/d"].map(|key| target.node.get(&format!("/kv/{key}")).status);
+    assert_eq!(statuses(), [200, 404, 200, 200]);
+    target.import(&url, "--prune --yes").expect_error(0, warning).expect_error(0, "database 5 gets no key");
+    assert_eq!(statuses(), [404, 200, 200, 200]);
+    target.import(&url, "--verify").ok();
+
+    target.import(&url, "--map-db 1:0").expect_error(2, "has no keys");
+    run(&mut source, "SELECT 1; SET other 1");
+    target.import(&url, "--map-db 0:1").expect_error(2, "goes to 1 too");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn full_server_is_imported_and_keeps_its_keys() {
+    const KEYS: u64 = 1_000;
+    let (target, (_server, url)) = (Target::start(), start(&["--latency-tracking", "no"]));
+    let mut source = connect(&url);
+    for i in 0..KEYS {
+        cmd("SET").arg(i).arg("x".repeat(8_000)).exec(&mut source).unwrap();
+    }
+    let info: String = cmd("INFO").arg("memory").query(&mut source).unwrap();
+    let used: u64 = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().parse().unwrap();
+    run(&mut source, &format!("CONFIG SET maxmemory {}", used - 50_000));
+    assert_eq!(target.import(&url, "--json").expect_code(0).json()["created"], KEYS);
+
+    run(&mut source, "CONFIG SET maxmemory-policy allkeys-lru");
+    let count = |source: &mut Connection| cmd("DBSIZE").query::<u64>(source).unwrap();
+    let before = count(&mut source);
+    let evicted = target.import(&url, "--json").expect_code(0).json()["evicted"].as_u64().unwrap();
+    let lost = before - count(&mut source);
+    assert!((1..=lost).contains(&evicted) && lost < KEYS / 50, "{evicted} were reported, and {lost} evicted");
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn dry_run_names_what_will_not_work() {
+    let (target, (_server, url)) = (Target::start(), start(&["--repl-diskless-sync-delay", "0"]));
+    let mut source = connect(&url);
+    run(&mut source, "PFADD uniques a; PUBLISH news a; HSET shop:1 a b; ACL SETUSER shop on >pw ~shop:* +@all");
+    for _ in 0..2 {
+        let checked = target.import(&url, "--dry-run --json").expect_error(0, "PFADD");
+        assert_eq!(checked.json()["missingCommands"], serde_json::json!({"PFADD": 1, "PUBLISH": 1}));
+    }
+    target.assert_rejected(&url.replace("//", "//shop:pw@"), "", &["uniques", "~*"]);
+
+    for i in 0..100 {
+        run(&mut source, &format!("RPUSH jobs:{i} a"));
+    }
+    let error = target.import(&url, "--dry-run").expect_error(1, "80 more list keys like \"jobs:*\" of database 0");
+    assert!(error.stderr.lines().count() < 30, "{error:?}");
+
+    let (host, port) = url.trim_start_matches("redis://").split_once(':').unwrap();
+    let (_replica, replica) = start(&["--replicaof", host, port, "--dir", target.dir.path().to_str().unwrap()]);
+    let info = || cmd("INFO").query::<String>(&mut connect(&replica));
+    eventually("the replica is in sync", || info().is_ok_and(|info| info.contains("master_link_status:up")));
+    for option in ["--prune --yes", "--verify"] {
+        target.assert_rejected(&replica, option, &["is a replica"]);
+    }
 }
 
 #[test]
@@ -149,7 +225,7 @@ fn password_and_tls_are_used() {
     );
     let _server = RedisServer::start(addr, &Vec::from_iter(options.split(' ')));
     eventually("the socket exists", || std::fs::exists(&socket).unwrap());
-    let user = "ACL SETUSER reader on >s3cret2 ~* +@read +@connection +@transaction +info";
+    let user = "ACL SETUSER reader on >s3cret2 ~* +@read +@connection +info";
     run(&mut connect(&format!("unix://{socket}?pass=s3cret%2F%23")), &format!("SELECT 3; SET a 1; {user}"));
 
     let client = format!("--source-cert {cert} --source-key {key}");

@@ -1,11 +1,11 @@
 //! The end of a field's life: no node has a sum without the floors of the removes that it has seen, and a patch removes
-//! what has expired.
+//! what has expired. Also, no add starts a counter next to a field with its name.
 //!
 //! A history shows the first only if a read meets that state, and cannot tell whether a coordinator knew the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sloop_replication::causality::{Context, CounterFloor, KeyTtl, Removals, Version, VersionSet};
+use sloop_replication::causality::{Context, CounterFloor, KeyTtl, Kind, Removals, Version, VersionSet};
 use sloop_replication::ids::Lsn;
 use sloop_replication::io::{Append, Mutation};
 use sloop_wire::message::{ReadResult, Reply};
@@ -50,6 +50,7 @@ impl Invariant for Fields {
                 let Some(before) = model.nodes[node].data.get(key) else { return Ok(()) };
                 self.record_removed(key, before, merged);
                 check_survivors(node, key, before, merged)?;
+                check_new_counters(node, key, before, merged)?;
                 if knows_time {
                     check_expired(node, key, before, merged)?;
                 }
@@ -63,7 +64,7 @@ impl Invariant for Fields {
 impl Fields {
     /// Recognizes `Hide`, which drops all fields and values without a write.
     fn record_collected(&mut self, key: &Key, before: &VersionSet, after: &VersionSet) {
-        let is_bare = |version: &Version| version.field().is_none() && version.value.is_none();
+        let is_bare = |version: &Version| !version.is_of_fields() && version.value.is_none();
         if after.as_slice().iter().all(is_bare) && after.history() == before.history() {
             let dropped = before.as_slice().iter().filter(|version| version.removals().is_some());
             self.collected.extend(dropped.map(|version| (key.clone(), version.dot)));
@@ -145,10 +146,23 @@ fn check_survivors(node: NodeIndex, key: &Key, before: &VersionSet, after: &Vers
     Ok(())
 }
 
+/// Checks that a patch starts no counter with the name of a field that it keeps.
+fn check_new_counters(node: NodeIndex, key: &Key, before: &VersionSet, after: &VersionSet) -> CheckResult {
+    for version in created(before, after) {
+        let Kind::Sum(name, _) = version.kind() else { continue };
+        let has_field = after.with_values().any(|(other, _)| matches!(other.kind(), Kind::Field(it) if it == name));
+        let had_counter = before.with_values().any(|(other, _)| matches!(other.kind(), Kind::Sum(it, _) if it == name));
+        if has_field && !had_counter {
+            return fail_on_key(key, format!("a patch on n{node} starts the counter {name:?} next to such a field"));
+        }
+    }
+    Ok(())
+}
+
 /// Checks that a patch keeps no value that had expired when it was written. A renewal would bring such a field back.
 fn check_expired(node: NodeIndex, key: &Key, before: &VersionSet, after: &VersionSet) -> CheckResult {
     let needs_patch =
-        |version: &Version| version.key_ttl().is_some() || (version.field().is_some() && !version.is_tombstone());
+        |version: &Version| version.key_ttl().is_some() || (version.is_of_fields() && !version.is_tombstone());
     let now = match created(before, after).next_back() {
         Some(receipt) if created(before, after).any(needs_patch) => receipt.written_at,
         _ => return Ok(()),

@@ -113,7 +113,7 @@ impl Findings {
     /// Returns the keys of the cluster with this prefix that a server lacks. A database that gets none of its keys may
     /// belong to another application, and does not count unless the server is empty.
     pub(super) async fn extra_keys(&self, client: &Client, prefix: &[u8]) -> Result<Vec<Key>, CliError> {
-        let mut others = BTreeSet::new();
+        let mut others = BTreeSet::<u8>::new();
         let is_extra = |key: &Key| match Database::of(key).map(Database::number) {
             Some(number) if self.databases.is_empty() || self.databases.contains(&number) => !self.has(key),
             other => {

@@ -48,7 +48,7 @@ impl Header {
         // A table with one column gets the first delimiter.
         let is_csv = file.file_name().is_some_and(|name| name.to_string_lossy().to_lowercase().contains(".csv"));
         let delimiters = if is_csv { [',', ';', '\t', '|'] } else { ['\t', ',', ';', '|'] };
-        let (mut readings, mut found) = (vec![], None);
+        let (mut readings, mut found) = (Vec::<Header>::new(), None);
         for (line, offset) in
             lines.filter(|(line, _)| !skipped.iter().any(|it| it.contains(line))).take(MAX_HEADER_LINE)
         {

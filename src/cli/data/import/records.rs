@@ -151,7 +151,7 @@ impl Records {
 
     /// Returns the fields and counters of a record. A counter that is empty or null is left out.
     fn fields(&self, attributes: Attributes) -> Result<Vec<(Field, Bytes)>, String> {
-        let mut counters = vec![];
+        let mut counters: Vec<usize> = vec![];
         for wanted in &self.options.counters {
             counters.extend(find(names(&attributes), wanted)?);
         }

@@ -99,7 +99,7 @@ impl Findings {
         }
         if evicted > self.evicted {
             print_stderr(&format!(
-                "sloop: warning: the source is full, and has evicted {evicted} keys since the import started"
+                "sloop: warning: the source is full, and has evicted at least {evicted} keys during the import"
             ));
         }
         self.evicted = evicted;

@@ -180,7 +180,7 @@ impl Import {
             if self.prune || self.verify {
                 return Err(CliError::usage(format!("{risk}: for --prune and --verify, give the primary's URL")));
             }
-            print_stderr(&format!("sloop: note: {risk}, and does not know which commands that runs"));
+            print_stderr(&format!("sloop: note: {risk}. Only the primary knows which commands clients use"));
         }
         if is_shard {
             print_stderr("sloop: note: this is one shard of a Redis Cluster: repeat the command for each primary");

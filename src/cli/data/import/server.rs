@@ -23,9 +23,9 @@ const URL_FORM: &str = "write it as redis://USER:PASSWORD@HOST:PORT/DATABASE, or
                         percent-encode special characters in the password";
 
 /// The commands with which operators, replicas, client libraries and the import itself manage a server.
-const MANAGEMENT_COMMANDS: &str = "acl bgrewriteaof bgsave client cluster command config debug failover hpttl lastsave \
-                                   latency memory module monitor psync replconf replicaof role save slaveof slowlog \
-                                   sync";
+const MANAGEMENT_COMMANDS: &str = "acl asking bgrewriteaof bgsave client cluster command config debug failover hpttl \
+                                   lastsave latency memory migrate module monitor psync replconf replicaof \
+                                   restore-asking role save slaveof slowlog sync";
 
 /// The PEM files for a server with TLS.
 pub(super) struct TlsFiles<'a> {

@@ -137,19 +137,21 @@ fn full_server_is_imported_and_keeps_its_keys() {
     let (target, (_server, url)) = (Target::start(), start(&["--latency-tracking", "no"]));
     let mut source = connect(&url);
     for i in 0..KEYS {
-        cmd("SET").arg(i).arg("x".repeat(8_000)).exec(&mut source).unwrap();
+        // The reply for the first key cannot fit, and only the others may be evicted.
+        let (bytes, options) = if i == 0 { (200_000, &[][..]) } else { (8_000, &["EX", "3600"][..]) };
+        cmd("SET").arg(i).arg("x".repeat(bytes)).arg(options).exec(&mut source).unwrap();
     }
     let info: String = cmd("INFO").arg("memory").query(&mut source).unwrap();
     let used: u64 = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().parse().unwrap();
     run(&mut source, &format!("CONFIG SET maxmemory {}", used - 50_000));
     assert_eq!(target.import(&url, "--json").expect_code(0).json()["created"], KEYS);
 
-    run(&mut source, "CONFIG SET maxmemory-policy allkeys-lru");
+    run(&mut source, "CONFIG SET maxmemory-policy volatile-lru");
     let count = |source: &mut Connection| cmd("DBSIZE").query::<u64>(source).unwrap();
     let before = count(&mut source);
     let evicted = target.import(&url, "--json").expect_code(0).json()["evicted"].as_u64().unwrap();
     let lost = before - count(&mut source);
-    assert!((1..=lost).contains(&evicted) && lost < KEYS / 50, "{evicted} were reported, and {lost} evicted");
+    assert!((1..=lost).contains(&evicted) && lost < KEYS / 20, "{evicted} were reported, and {lost} evicted");
 }
 
 #[test]

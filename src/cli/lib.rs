@@ -19,6 +19,7 @@ mod signals;
 mod config;
 mod logging;
 mod reload;
+mod tether;
 mod serve;
 mod migrate;
 mod supervisor;
@@ -127,7 +128,10 @@ impl Command {
 
 /// Runs a command line that includes the program name, and returns the exit code.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let arguments = Vec::from_iter(arguments);
+    let mut arguments = Vec::from_iter(arguments);
+    if let Err(error) = tether::attach(&mut arguments) {
+        return finish(Err(error));
+    }
     if arguments.get(1).is_some_and(|word| word == supervisor::SUBCOMMAND) {
         return finish(supervisor::main(&arguments[2..]));
     }

@@ -355,7 +355,7 @@ async fn start(
 fn experiment_launcher() -> ExperimentLauncher {
     Arc::new(|experiment, addresses, token| {
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        let mut command = Command::new("/proc/self/exe");
+        let mut command = super::tether::command();
         match experiment {
             Experiment::Bench(load) => bench(&mut command, load),
             Experiment::Lab(job) => {

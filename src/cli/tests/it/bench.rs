@@ -282,6 +282,15 @@ fn errors_name_the_address_or_option() {
 
 #[test]
 fn load_test_of_the_dashboard_ends_with_its_node() {
+    check_load_test_ends(|node| _ = node.terminate());
+}
+
+#[test]
+fn load_test_of_the_dashboard_ends_if_its_node_is_killed() {
+    check_load_test_ends(|node| _ = node.kill());
+}
+
+fn check_load_test_ends(stop: impl FnOnce(TestNode)) {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--experiments"]);
     let load = br#"{"workload": "get", "rate": 10, "seconds": 120}"#;
@@ -291,7 +300,7 @@ fn load_test_of_the_dashboard_ends_with_its_node() {
     let children = threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("children")).ok());
     let child: u32 = children.collect::<String>().trim().parse().unwrap();
 
-    node.terminate();
+    stop(node);
     // A process that has exited has no command line.
     eventually("the load test has ended", || fs::read(format!("/proc/{child}/cmdline")).unwrap_or_default().is_empty());
 }

@@ -83,7 +83,7 @@ impl Rules<'_> {
                 "Bring back these nodes with their data. Only if it is gone for good, replace or remove them, run \
                  `sloop cluster commit --accept-data-loss`, and restore a backup."
             };
-            let summary = format!("{} have no readable replica", self.of_all(count));
+            let summary = format!("{}{} have no readable replica", self.dead_prefix(), self.of_all(count));
             Kind::PARTITIONS_LOST.of_cluster(summary, self.faulty_replicas(), advice)
         })
     }
@@ -91,7 +91,7 @@ impl Rules<'_> {
     fn unavailable(&self, through: NodeId, counts: NoQuorum) -> Option<Finding> {
         let NoQuorum { any, reads, writes, linearizable_reads, linearizable_writes } = counts;
         (any > 0).then(|| {
-            let mut summary = format!("{} have no quorum", self.of_all(any));
+            let mut summary = format!("{}{} have no quorum", self.dead_prefix(), self.of_all(any));
             if through != self.view.me {
                 summary += &format!(" in region {}", self.view.region_of(through));
             }
@@ -423,6 +423,17 @@ impl Rules<'_> {
 
     fn of_all(&self, count: u32) -> String {
         format!("{count} of {} partitions", self.view.layout.partitions())
+    }
+
+    /// Names the nodes with partitions that are down, which are the likely cause of an outage, to start its summary.
+    fn dead_prefix(&self) -> String {
+        let dead = self.nodes.iter().filter(|node| node.liveness == Liveness::Down && self.has_partitions(node));
+        let dead: BTreeSet<NodeId> = dead.map(id).collect();
+        match dead.len() {
+            0 => String::new(),
+            1 => format!("{} is down: ", self.names(&dead)),
+            _ => format!("{} are down: ", self.names(&dead)),
+        }
     }
 
     fn faulty_replicas(&self) -> String {

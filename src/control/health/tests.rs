@@ -174,6 +174,13 @@ fn quorums_are_counted_per_partition() {
 }
 
 #[test]
+fn outage_names_the_dead_nodes_first() {
+    let mut cluster = Cluster::new(3);
+    cluster.stop(&[1, 2]);
+    assert_eq!(cluster.health().findings[0].summary, "n1, n2 are down: 64 of 64 partitions have no quorum");
+}
+
+#[test]
 fn local_quorums_do_not_cover_linearizable_keys() {
     let replication = ReplicationConfig { n: 6, r: LOCAL_QUORUM, w: LOCAL_QUORUM };
     let mut cluster = Cluster::with_layout(6, layout(&["eu", "eu", "eu", "us", "us", "us"], replication));

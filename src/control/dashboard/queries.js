@@ -7,7 +7,7 @@ export const REQUESTS = rate('kind', 'sloop_operations_total')
 export const FAILURES = rate('outcome', 'sloop_operations_total{outcome=~"quorum|overloaded|error"}')
 export const CLIENT_ERRORS = rate('kind', 'sloop_operations_total{outcome="rejected"}')
 export const READ_TIME = quantile(0.99, 'sloop_operation_duration_seconds_bucket{kind="get"}')
-export const WRITE_TIME = quantile(0.99, 'sloop_operation_duration_seconds_bucket{kind=~"put|delete"}')
+export const WRITE_TIME = quantile(0.99, 'sloop_operation_duration_seconds_bucket{kind=~"put|delete|edit"}')
 export const DEADLINES = rate('outcome', 'sloop_deadlines_total')
 export const HEDGES = rate('cause', 'sloop_hedges_total')
 export const DEGRADED_READS = 'sum(rate(sloop_reads_degraded_total[1m]))'

@@ -10,10 +10,13 @@ use sloop_runtime::metrics::worker::{
 use crate::histogram::BUCKETS;
 use crate::recorder::Recorder;
 
+/// The kinds of operations that count as writes.
+const WRITES: &[&str] = &["put", "delete", "edit"];
+
 /// Counters, which the dashboard shows as rates.
 pub(super) const COUNTERS: [SeriesSelector; 17] = [
     by_label("reads", OPERATIONS, "kind", &["get"]),
-    by_label("writes", OPERATIONS, "kind", &["put", "delete", "edit"]),
+    by_label("writes", OPERATIONS, "kind", WRITES),
     by_label("ok", OPERATIONS, "outcome", &["ok"]),
     by_label("quorum", OPERATIONS, "outcome", &["quorum"]),
     by_label("overloaded", OPERATIONS, "outcome", &["overloaded"]),
@@ -34,7 +37,7 @@ pub(super) const COUNTERS: [SeriesSelector; 17] = [
 /// Histograms of durations.
 pub(super) const HISTOGRAMS: [SeriesSelector; 4] = [
     by_label("read", OPERATION_SECONDS, "kind", &["get"]),
-    by_label("write", OPERATION_SECONDS, "kind", &["put", "delete"]),
+    by_label("write", OPERATION_SECONDS, "kind", WRITES),
     all("staleness", "sloop_read_staleness_seconds"),
     all("writeDelay", "sloop_write_delay_seconds"),
 ];

@@ -6,7 +6,7 @@ use std::time::Duration;
 use metrics::with_local_recorder;
 use sloop_replication::peer::Traffic;
 use sloop_runtime::metrics::worker::{DeadlineClass, OperationKind};
-use sloop_wire::message::{Request, ServerError};
+use sloop_wire::message::{Change, Edit, Reply, Request, ServerError, VersionList};
 use sloop_wire::types::{CoreId, Key};
 use tokio::time::timeout;
 
@@ -48,6 +48,22 @@ fn sample_sums_all_workers() {
     let flow = PeerTraffic { peer: "n2".into(), kind: "hint".into(), requests: 0.5, sent: 250.0, received: 0.0 };
     assert_eq!(current.flows, [flow]);
     assert!(current.memory.is_some_and(|bytes| bytes > 1 << 20) && current.cpu > 0.0, "{current:?}");
+}
+
+#[test]
+fn edits_count_as_writes_with_their_latency() {
+    let metrics = Metrics::new("test");
+    let mut sampler = Sampler::default();
+    let worker = metrics.worker(CoreId(0));
+    sampler.take(0, Duration::ZERO, metrics.recorder());
+    let kind = OperationKind::of(&Request::Edit(Edit::new(Key::new("=a").unwrap(), Change::Delete)));
+    let reply = Reply::Siblings(VersionList { versions: Vec::new(), context: Default::default() });
+    worker.record_operation(kind, DeadlineClass::of(Duration::ZERO), &Ok(reply), Duration::from_millis(1));
+
+    let (sample, _) = sampler.take(2_000, Duration::from_secs(2), metrics.recorder()).unwrap();
+
+    assert_eq!(sample.counts["writes"], 1);
+    assert!(sample.times["write"].percentile(0.5).is_some());
 }
 
 #[test]

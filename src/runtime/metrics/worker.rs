@@ -325,6 +325,7 @@ impl OperationKind {
     pub fn of(request: &Request) -> OperationKind {
         OperationKind(match request {
             Request::Get(_) => 0,
+            Request::Group(_) if !request.is_write() => 0,
             Request::Put(_) | Request::Patch(_) => 1,
             Request::Delete(_) => 2,
             Request::Siblings(_) => 3,

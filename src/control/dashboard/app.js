@@ -3,7 +3,9 @@
 import { send } from './api.js'
 import { h, icon, iconUrl, setAttr, setText } from './dom.js'
 import { clock, sentences } from './format.js'
+import './gestures.js'
 import { unresponsiveFinding, pausedFinding, health } from './health.js'
+import { askForToken } from './token.js'
 import cluster from './views/cluster.js'
 import { forgetDrafts } from './views/editor.js'
 import requests from './views/requests.js'
@@ -18,7 +20,8 @@ const GRACE_MS = 2500
 const RETRY_MS = 1000
 
 const $ = id => document.getElementById(id)
-const NO_DATA = { live: null, layout: null, history: [] }
+/** `failure` is the error that keeps `live` from being read. */
+const NO_DATA = { live: null, failure: null, layout: null, history: [] }
 /** `staleness` is why the data is not current: 'paused', 'unresponsive' or null. */
 const state = { ...NO_DATA, staleness: null }
 let view = null
@@ -39,7 +42,7 @@ async function request(path, options) {
   } catch (error) {
     if (error.status === 401 && token === sessionStorage.getItem('token')) {
       forgetData()
-      promptForToken({ isNeeded: true, why: token ? 'Invalid token. ' : '' })
+      promptForToken({ isNeeded: true, why: token ? 'Invalid token.' : '' })
     }
     throw error
   }
@@ -59,54 +62,22 @@ function forgetData() {
   updateStaleness()
 }
 
-/** All requests that need a token share one dialog. Esc closes it if the current token is still valid. */
-let dialog = null
-function promptForToken({ isNeeded, why = '' }) {
-  if (dialog) return
-  const field = h('input', { type: 'password', id: 'token', autocomplete: 'off', required: true })
-  const invalid = h('p', { className: 'problem', role: 'alert' })
-  function submit(event) {
-    const token = field.value.trim()
-    if (/^[!-~]+$/.test(token)) {
-      sessionStorage.setItem('token', token)
-      forgetData()
-      // Edits outlast only a token that the node has stopped accepting.
-      if (!isNeeded) forgetDrafts()
-    } else {
-      event.preventDefault()
-      setText(invalid, 'This is not a token: tokens have only ASCII letters, digits and punctuation, and no spaces.')
-    }
+/** All requests that need a token share one dialog. The current token stays until the node has accepted another. */
+let isPrompting = false
+async function promptForToken({ isNeeded, why = '' }) {
+  if (isPrompting) return
+  isPrompting = true
+  const token = await askForToken(isNeeded, why)
+  isPrompting = false
+  if (token) {
+    sessionStorage.setItem('token', token)
+    $('access').hidden = false
+    forgetData()
+    // Edits outlast only a token that the node has stopped accepting.
+    if (!isNeeded) forgetDrafts()
   }
-  function close() {
-    dialog.remove()
-    dialog = null
-    $('access').hidden = !sessionStorage.getItem('token')
-    if (!view) route()
-    refresh()
-  }
-  const form = h(
-    'form',
-    { method: 'dialog', onsubmit: submit },
-    h('h2', {}, isNeeded ? 'This node requires a token' : 'Use another token'),
-    h(
-      'p',
-      {},
-      why,
-      'Enter the node’s ',
-      h('code', {}, 'token'),
-      ' setting, or a token created with ',
-      h('code', {}, 'sloop token add'),
-      '. It is stored only until you close this tab.',
-    ),
-    h('label', { htmlFor: 'token' }, 'Token'),
-    field,
-    invalid,
-    h('button', { className: 'primary' }, 'Sign in'),
-  )
-  const cancel = event => isNeeded && event.preventDefault()
-  dialog = h('dialog', { className: 'token', oncancel: cancel, onclose: close }, form)
-  document.body.append(dialog)
-  dialog.showModal()
+  if (!view) route()
+  refresh()
 }
 const changeToken = () => promptForToken({ isNeeded: false })
 
@@ -133,8 +104,11 @@ async function refresh() {
     problem = error.status ? error.message : null
     // Stop showing data that the token may no longer see.
     if (error.status === 403) state.live = null
-    if (!state.live) showError(error.message, error.status)
-    next = RETRY_MS
+    if (!state.live) {
+      state.failure = error
+      draw()
+    }
+    next = error.status === 403 ? Math.max(next, RETRY_MS) : RETRY_MS
   }
   updateStaleness()
   if (!isPaused() || (!state.live && !document.hidden)) timer = setTimeout(refresh, next)
@@ -205,8 +179,21 @@ function setTabStatus({ level, title }) {
   if (document.title !== text) document.title = text
 }
 
+function showView({ root }) {
+  if (!root.hidden) return
+  root.hidden = false
+  root.querySelector('[data-first]')?.focus({ preventScroll: true })
+}
+
+function drawFailure({ message, status }) {
+  if (status !== 403 || !view.isStandalone) return showError(message, status)
+  showError('')
+  setTabStatus({ level: 'busy', title: 'Keys' })
+  showView(view)
+}
+
 function draw() {
-  if (!state.live) return
+  if (!state.live) return state.failure && drawFailure(state.failure)
   let { live } = state
   let finding = state.staleness ? pausedFinding(clock(seenAt)) : health(live.cluster)
   if (state.staleness === 'unresponsive') {
@@ -216,18 +203,13 @@ function draw() {
   setTabStatus(finding)
   setText($('served'), `Served by ${live.cluster.self}`)
   document.querySelector('nav [href="#experiments"]').hidden = !live.experiments
-  const drawn = view
-  const show = () => {
-    if (!drawn.root.hidden) return
-    drawn.root.hidden = false
-    drawn.root.querySelector('[data-first]')?.focus({ preventScroll: true })
-  }
+  const show = showView.bind(null, view)
   const done = view.update({ ...state, live, health: finding })
   done ? done.then(show) : show()
 }
 
 function route() {
-  if (dialog && !view) return
+  if (isPrompting && !view) return
   const [requested, ...rest] = location.hash.slice(1).split('/')
   const next = VIEWS[requested] ? requested : 'cluster'
   if (next !== viewName) {

@@ -2,7 +2,7 @@
 // keys select a data point.
 
 import { renderList, h, setAttr, setText, svg } from './dom.js'
-import { clock } from './format.js'
+import { clock, plural } from './format.js'
 
 const WIDTH = 1000
 const HEIGHT = 100
@@ -28,27 +28,33 @@ function scale(values, floor, log) {
   return { position, ticks: Array.from({ length: top - bottom + 1 }, (_, i) => 10 ** (bottom + i)) }
 }
 
-/** Returns the SVG path of one line. */
-function linePath(points, value, position, x) {
-  let path = ''
+/** Returns the SVG paths of one line: where it has the data of all nodes, and where it lacks some. */
+function linePaths(points, value, isPartial, position, x) {
+  const paths = ['', '']
   let before = null
   for (const point of points) {
     const number = value(point)
-    if (number != null) {
-      const joins = before != null && point.t - before < GAP_MS
-      path += `${joins ? 'L' : 'M'}${x(point.t).toFixed(1)} ${(HEIGHT * (1 - position(number))).toFixed(1)}`
+    const place = number != null && `${x(point.t).toFixed(1)} ${(HEIGHT * (1 - position(number))).toFixed(1)}`
+    let path = null
+    if (place && before && point.t - before.point.t < GAP_MS) {
+      path = isPartial(point) || isPartial(before.point) ? 1 : 0
+      paths[path] += `${path === before.path ? '' : `M${before.place}`}L${place}`
     }
-    before = number == null ? null : point.t
+    before = place && { point, place, path }
   }
-  return path
+  return paths
 }
 
+const lacksNodes = point => point.missing > 0
+
 /** Draws the lines without axes. Each line has a colour (`tone`) and a function from data points to values. */
-function plot({ lines, floor, log, minutes }) {
-  const paths = lines.map(line => svg('path', { class: 'trace', 'data-tone': line.tone }))
+function plot({ lines, floor, log, minutes, isPartial = lacksNodes }) {
+  const paths = lines.map(({ tone }) =>
+    ['trace', 'trace partial'].map(name => svg('path', { class: name, 'data-tone': tone })),
+  )
   const cursor = svg('line', { class: 'cursor', y1: 0, y2: HEIGHT, hidden: '' })
   const box = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', 'aria-hidden': 'true' }
-  const root = svg('svg', box, ...paths, cursor)
+  const root = svg('svg', box, ...paths.flat(), cursor)
   function update(history) {
     const to = history.at(-1)?.t ?? 0
     const from = to - minutes * 60000
@@ -56,15 +62,17 @@ function plot({ lines, floor, log, minutes }) {
     const x = t => ((t - from) / (to - from)) * WIDTH
     const values = lines.flatMap(line => points.map(line.value)).filter(value => value > 0)
     const axis = scale(values, floor, log)
-    lines.forEach((line, i) => setAttr(paths[i], 'd', linePath(points, line.value, axis.position, x)))
+    lines.forEach((line, i) =>
+      linePaths(points, line.value, isPartial, axis.position, x).forEach((d, k) => setAttr(paths[i][k], 'd', d)),
+    )
     return { axis, from, to, points, x }
   }
   return { root, cursor, update }
 }
 
 /** Creates a sparkline. */
-export function sparkline({ tone, value, floor }) {
-  const lines = plot({ lines: [{ tone, value }], floor, log: false, minutes: 5 })
+export function sparkline({ tone, value, floor, isPartial }) {
+  const lines = plot({ lines: [{ tone, value }], floor, log: false, minutes: 5, isPartial })
   return { root: h('div', { className: 'spark' }, lines.root), update: lines.update }
 }
 
@@ -110,7 +118,9 @@ export function chart({ title, query, lines, format, floor = 1, log = false }) {
     if (!state?.points.length) return
     const point = picked == null ? state.points.at(-1) : nearest(picked)
     lines.forEach((line, i) => setText(readings[i], format(line.value(point))))
-    setText(when, picked == null ? '' : clock(point.t))
+    const lack = lacksNodes(point) ? `no data from ${plural(point.missing, 'node')}` : ''
+    const legend = picked == null && state.points.some(lacksNodes) && `dotted: ${lack || 'no data from some nodes'}`
+    setText(when, picked == null ? legend || '' : [clock(point.t), lack].filter(Boolean).join(', '))
     drawing.cursor.toggleAttribute('hidden', picked == null)
     for (const end of ['x1', 'x2']) drawing.cursor.setAttribute(end, state.x(point.t))
     setAttr(

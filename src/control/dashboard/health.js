@@ -26,8 +26,10 @@ function healthy({ nodes, layout }) {
 
 /** Returns the most important finding, with the others in `also`. */
 export function health(cluster) {
-  const [first = healthy(cluster), ...also] = cluster.health.findings.map(present)
-  return { ...first, also, partitions: cluster.health.partitions }
+  const [first, ...others] = cluster.health.findings
+  // Nodes that are down usually cause the other findings.
+  const also = others.toSorted((a, b) => (b.name === 'node_down') - (a.name === 'node_down')).map(present)
+  return { ...(first ? present(first) : healthy(cluster)), also, partitions: cluster.health.partitions }
 }
 
 /** Returns the finding for when the page does not poll. */

@@ -33,7 +33,7 @@ export const fromText = ({ text, isEscaped }) => (isEscaped ? parseKey(text) : t
  * @returns {HTMLElement}
  */
 export function valueBox(value, size = value.length, limit = PREVIEW_BYTES) {
-  const isTruncated = size > limit
+  const isTruncated = size > Math.min(limit, value.length)
   const { text, isEscaped } = toText(isTruncated ? value.slice(0, limit).replace(LAST_CHARACTER, '') : value)
   const notes = [bytes(size), isEscaped && 'with bytes as \\xNN', isTruncated && 'truncated']
   const box = h('div', {}, h('pre', {}, text), h('small', {}, notes.filter(Boolean).join(', ')))

@@ -64,6 +64,8 @@ pub(super) struct Requester {
 pub(super) enum Policy {
     /// Requires a valid access token. [`AppState::request`] additionally checks the token's permissions for each key.
     Authenticated,
+    /// Like [`Policy::Authenticated`], but with the concurrency limit of the routes that query other nodes.
+    FanOut,
     /// Requires the `metrics` permission, or `admin` for a request that changes something.
     Cluster,
     /// Like [`Policy::Cluster`], but also admits other nodes, which forward an administrator's command.
@@ -123,7 +125,7 @@ pub(super) async fn authorize(State(policy): State<Policy>, request: Request, ne
     let requester = request.extensions().get::<Requester>().ok_or(ServerError::Unauthorized)?;
     let permission = if request.method().is_safe() { Permission::Metrics } else { Permission::Admin };
     match policy {
-        Policy::Authenticated => {}
+        Policy::Authenticated | Policy::FanOut => {}
         Policy::ClusterOrNode if requester.access.name() == NODE => {}
         Policy::Cluster | Policy::ClusterOrNode => requester.access.require(permission)?,
         Policy::AllKeys => {

@@ -27,6 +27,8 @@ pub(super) struct DataPoint<'a> {
     nodes: BTreeMap<&'a str, NodeSummary>,
     /// For each node that reported, the number of requests behind its success rate.
     attempts: BTreeMap<&'a str, u64>,
+    /// Number of nodes that the sums lack. A node has no samples while it is down, and forgets them when it restarts.
+    missing: usize,
 }
 
 /// Requests per second, p99 latency in milliseconds, and success rate.
@@ -48,6 +50,8 @@ struct Interval {
     times: BTreeMap<String, LatencyHistogram>,
     nodes: BTreeMap<Arc<str>, NodeSummary>,
     attempts: BTreeMap<Arc<str>, u64>,
+    /// The largest number of nodes that any sample has counted in the cluster.
+    members: usize,
 }
 
 /// A summary of a node's latest sample.
@@ -107,6 +111,7 @@ impl ClusterSeries {
 
 impl Interval {
     fn add(&mut self, sample: &Sample) {
+        self.members = self.members.max(sample.members);
         for (name, count) in &sample.counts {
             *self.rates.entry(name.clone()).or_default() += rate(*count, sample);
         }
@@ -125,6 +130,7 @@ impl Interval {
             times: self.times.iter().filter_map(|(name, times)| Some((&**name, percentiles(times)?))).collect(),
             nodes: self.nodes.iter().map(|(name, summary)| (&**name, *summary)).collect(),
             attempts: self.attempts.iter().map(|(name, attempts)| (&**name, *attempts)).collect(),
+            missing: self.members.saturating_sub(self.nodes.len()),
         }
     }
 }
@@ -158,7 +164,7 @@ mod tests {
     fn sample(t: u64, reads: u64, failed: u64) -> Sample {
         let counts = [("reads", reads), ("ok", reads - failed), ("quorum", failed)];
         let counts = counts.map(|(name, count)| (name.to_owned(), count)).into();
-        Sample { t, span: 2_000, counts, times: BTreeMap::new() }
+        Sample { t, span: 2_000, counts, times: BTreeMap::new(), members: 3 }
     }
 
     fn add(series: &mut ClusterSeries, name: &str, offset: i64, samples: &[Sample]) {
@@ -182,6 +188,17 @@ mod tests {
             (series.last_sample_end(NodeId::from_name("a")), series.last_sample_end(NodeId::from_name("c"))),
             (4_000, 0)
         );
+    }
+
+    #[test]
+    fn sums_say_how_many_nodes_they_lack() {
+        let mut series = ClusterSeries::default();
+        // b joins after the first interval, and c has restarted after the second.
+        let before_join = Sample { members: 1, ..sample(2_000, 2, 0) };
+        add(&mut series, "a", 0, &[before_join, sample(4_000, 2, 0), sample(6_000, 2, 0)]);
+        add(&mut series, "b", 0, &[sample(4_000, 2, 0), sample(6_000, 2, 0)]);
+        add(&mut series, "c", 0, &[sample(6_000, 2, 0)]);
+        assert_eq!(Vec::from_iter(series.since(0, u64::MAX).iter().map(|point| point.missing)), [0, 1, 0]);
     }
 
     #[test]

@@ -66,7 +66,8 @@ struct ShownValue<'a> {
     #[serde(serialize_with = "serialize_base64")]
     #[cfg_attr(test, schemars(with = "Base64<'static>"))]
     value_base64: Cow<'a, [u8]>,
-    /// When the write was first sent, in milliseconds since the Unix epoch.
+    /// When the write was first sent, in milliseconds since the Unix epoch. The elements of a Redis hash or sorted set
+    /// all have the last write of their key.
     lww_millis: u64,
     /// Expiry time in milliseconds since the Unix epoch, or null if the value never expires.
     expires_at_millis: Option<u64>,

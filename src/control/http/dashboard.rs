@@ -26,7 +26,7 @@ macro_rules! file {
     };
 }
 
-const FILES: [File; 22] = [
+const FILES: [File; 24] = [
     ("/", HTML, include_str!("../dashboard/index.html")),
     file!("style.css", STYLE),
     file!("api.js", SCRIPT),
@@ -35,18 +35,20 @@ const FILES: [File; 22] = [
     file!("dom.js", SCRIPT),
     file!("format.js", SCRIPT),
     file!("geometry.js", SCRIPT),
+    file!("gestures.js", SCRIPT),
     file!("queries.js", SCRIPT),
     file!("ring.js", SCRIPT),
     file!("health.js", SCRIPT),
+    file!("token.js", SCRIPT),
     file!("values.js", SCRIPT),
     file!("views/cluster.js", SCRIPT),
     file!("views/copies.js", SCRIPT),
     file!("views/editor.js", SCRIPT),
     file!("views/experiments.js", SCRIPT),
-    file!("views/hash_editor.js", SCRIPT),
     file!("views/key.js", SCRIPT),
     file!("views/key_list.js", SCRIPT),
     file!("views/keys.js", SCRIPT),
+    file!("views/plan.js", SCRIPT),
     file!("views/requests.js", SCRIPT),
     file!("views/topology.js", SCRIPT),
 ];
@@ -74,7 +76,7 @@ mod tests {
     use super::*;
 
     /// Size limit for the dashboard, which must load quickly over slow connections.
-    const MAX_BYTES: usize = 125_000;
+    const MAX_BYTES: usize = 140_000;
 
     fn count(dir: &Path) -> usize {
         let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());

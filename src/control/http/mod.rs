@@ -21,6 +21,7 @@ mod admin;
 mod node_stats;
 mod cluster;
 mod dashboard;
+mod decoded;
 mod experiments;
 mod overview;
 mod cluster_series;
@@ -244,8 +245,8 @@ fn routes() -> Vec<(&'static str, Policy, MethodRouter<Arc<AppState>>)> {
         ("/admin/node", Policy::Cluster, get(node_stats::get)),
         ("/admin/live", Policy::Cluster, get(overview::get)),
         ("/admin/layout", Policy::Cluster, get(cluster::layout)),
-        ("/admin/copies/", Policy::Cluster, replicas.clone()),
-        ("/admin/copies/{*key}", Policy::Cluster, replicas),
+        ("/admin/copies/", Policy::FanOut, replicas.clone()),
+        ("/admin/copies/{*key}", Policy::FanOut, replicas),
         ("/admin/experiments", Policy::Cluster, experiments),
         ("/admin/experiments/{job}", Policy::Cluster, post(experiments::start_job)),
         ("/admin/node/repairs", Policy::Cluster, get(repairs::local)),

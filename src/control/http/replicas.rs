@@ -11,6 +11,7 @@ use sloop_wire::types::Key;
 use tokio::task::JoinSet;
 
 use super::access::AuthorizedRequest;
+use super::decoded::DecodedValue;
 use super::fields::FieldName;
 use super::node_stats::{FANOUT_TIMEOUT, send_to_member};
 use super::request::VALUE_BYTES;
@@ -75,6 +76,9 @@ struct ReplicatedVersion {
     value_base64: Option<String>,
     /// Size of the whole value, or null for a tombstone.
     value_bytes: Option<u64>,
+    /// Only if Redis clients see something else than the stored bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decoded: Option<DecodedValue>,
     /// Names of the replicas that store the version.
     #[serde(skip_deserializing)]
     on: Vec<String>,

@@ -20,6 +20,7 @@ use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
 use super::budget::{PermitBody, Reservation};
 use super::conditional::{Representation, entity_tag, revision_tag};
+use super::decoded::DecodedValue;
 use super::fields::{FieldName, FieldsJson};
 use super::{BASE64, CONTEXT, EXPIRES_AT, JSON, RAW, Result, context_header};
 use crate::node::NodeContext;
@@ -212,6 +213,9 @@ struct StoredVersion<'a> {
     value_base64: Option<Base64<'a>>,
     /// Size of the whole value, or null for a tombstone.
     value_bytes: Option<u64>,
+    /// Only if the request sets `value_bytes`, and Redis clients see something else than the stored bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decoded: Option<DecodedValue>,
     vector_clock: VectorClock,
     dot: String,
     op_id: Option<Cow<'a, str>>,
@@ -406,7 +410,7 @@ pub(super) fn encode_siblings(key: &Key, versions: &VersionList, value_bytes: Op
     encode_json(&SiblingsResponse {
         key: String::from_utf8_lossy(key.as_bytes()),
         key_base64: Base64(key.as_bytes()),
-        siblings: versions.versions.iter().map(|version| stored_version(version, value_bytes, now)).collect(),
+        siblings: versions.versions.iter().map(|version| stored_version(key, version, value_bytes, now)).collect(),
         context: Base64(&versions.context),
     })
 }
@@ -497,7 +501,12 @@ fn sibling(sibling: &Sibling) -> SiblingJson<'_> {
     }
 }
 
-fn stored_version(version: &message::VersionInfo, value_bytes: Option<usize>, now: WallTime) -> StoredVersion<'_> {
+fn stored_version<'a>(
+    key: &Key,
+    version: &'a message::VersionInfo,
+    value_bytes: Option<usize>,
+    now: WallTime,
+) -> StoredVersion<'a> {
     let prefix_len = |value: &Value| value.len().min(value_bytes.unwrap_or(usize::MAX));
     StoredVersion {
         field: FieldName::of(version.field.as_ref()),
@@ -507,6 +516,7 @@ fn stored_version(version: &message::VersionInfo, value_bytes: Option<usize>, no
         expired: version.expires_at.is_some_and(|expires_at| expires_at <= now),
         value_base64: version.value.as_ref().map(|value| Base64(&value.as_bytes()[..prefix_len(value)])),
         value_bytes: version.value.as_ref().map(|value| value.len() as u64),
+        decoded: version.value.as_ref().and_then(|value| DecodedValue::of(key, value, value_bytes?)),
         vector_clock: VectorClock::from([(version.node.clone(), version.dot.counter)]),
         dot: version.dot.to_string(),
         op_id: version.operation.as_ref().map(|id| String::from_utf8_lossy(id.as_bytes())),

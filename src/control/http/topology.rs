@@ -42,6 +42,8 @@ pub(super) struct PlanResponse {
 pub(super) struct NodeRequest {
     /// Name of the node.
     node: String,
+    /// The `revision` of the plan that was reviewed. The request is rejected if the plan has changed.
+    revision: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -53,6 +55,8 @@ pub(super) struct ReplaceRequest {
     /// Name of the replacement. If absent, the replacement is a node that starts with the same name and an empty data
     /// directory.
     by: Option<String>,
+    /// The `revision` of the plan that was reviewed. The request is rejected if the plan has changed.
+    revision: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -63,6 +67,8 @@ pub(super) struct WeightRequest {
     node: String,
     #[cfg_attr(test, schemars(with = "u32", range(min = 1, max = MAX_WEIGHT)))]
     weight: serde_json::Value,
+    /// The `revision` of the plan that was reviewed. The request is rejected if the plan has changed.
+    revision: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -74,6 +80,8 @@ pub(super) struct ZoneRequest {
     /// Failure domain, such as a rack or an availability zone. At most 64 bytes.
     #[cfg_attr(test, schemars(length(max = sloop_wire::limits::MAX_ZONE_BYTES)))]
     zone: String,
+    /// The `revision` of the plan that was reviewed. The request is rejected if the plan has changed.
+    revision: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -120,32 +128,32 @@ pub(super) async fn plan(AuthorizedRequest { state, uri, .. }: AuthorizedRequest
 }
 
 pub(super) async fn leave(request: AuthorizedRequest, body: Body) -> Result {
-    let NodeRequest { node } = request.parse_body(body, r#"{"node": ".."}"#).await?;
-    request.execute(AdminCommand::Leave(request.resolve_node(&node)?)).await
+    let NodeRequest { node, revision } = request.parse_body(body, r#"{"node": ".."}"#).await?;
+    request.execute_on_plan(AdminCommand::Leave(request.resolve_node(&node)?), revision).await
 }
 
 pub(super) async fn remove(request: AuthorizedRequest, body: Body) -> Result {
-    let NodeRequest { node } = request.parse_body(body, r#"{"node": ".."}"#).await?;
-    request.execute(AdminCommand::Remove(request.resolve_node(&node)?)).await
+    let NodeRequest { node, revision } = request.parse_body(body, r#"{"node": ".."}"#).await?;
+    request.execute_on_plan(AdminCommand::Remove(request.resolve_node(&node)?), revision).await
 }
 
 pub(super) async fn replace(request: AuthorizedRequest, body: Body) -> Result {
-    let ReplaceRequest { node, by } = request.parse_body(body, r#"{"node": "..", "by": ".."}"#).await?;
+    let ReplaceRequest { node, by, revision } = request.parse_body(body, r#"{"node": "..", "by": ".."}"#).await?;
     let by = by.map(|by| request.resolve_node(&by)).transpose()?;
-    request.execute(AdminCommand::Replace { node: request.resolve_node(&node)?, by }).await
+    request.execute_on_plan(AdminCommand::Replace { node: request.resolve_node(&node)?, by }, revision).await
 }
 
 pub(super) async fn weight(request: AuthorizedRequest, body: Body) -> Result {
-    let WeightRequest { node, weight } = request.parse_body(body, r#"{"node": "..", "weight": 1}"#).await?;
+    let WeightRequest { node, weight, revision } = request.parse_body(body, r#"{"node": "..", "weight": 1}"#).await?;
     let weight = u32::deserialize(&weight).map_err(|_| CommandError::Invalid {
         reason: format!("the weight must be an integer from 1 to {MAX_WEIGHT}, not {weight}"),
     })?;
-    request.execute(AdminCommand::Weight(request.resolve_node(&node)?, weight)).await
+    request.execute_on_plan(AdminCommand::Weight(request.resolve_node(&node)?, weight), revision).await
 }
 
 pub(super) async fn zone(request: AuthorizedRequest, body: Body) -> Result {
-    let ZoneRequest { node, zone } = request.parse_body(body, r#"{"node": "..", "zone": ".."}"#).await?;
-    request.execute(AdminCommand::Zone(request.resolve_node(&node)?, zone.into())).await
+    let ZoneRequest { node, zone, revision } = request.parse_body(body, r#"{"node": "..", "zone": ".."}"#).await?;
+    request.execute_on_plan(AdminCommand::Zone(request.resolve_node(&node)?, zone.into()), revision).await
 }
 
 pub(super) async fn replicas(request: AuthorizedRequest, body: Body) -> Result {

@@ -43,6 +43,9 @@ fn change_status(
         ChangeStep::Read => CompletedStep::Read,
         ChangeStep::Gather => CompletedStep::Gather,
     };
+    let liveness = |node| view.member(node).map_or(Liveness::Down, |member| member.liveness);
+    // The throughput of the last minute says nothing about a change that has stopped.
+    let is_blocked = progress.iter().any(|(record, _)| liveness(record.node) == Liveness::Down);
     let mut nodes = Vec::new();
     for (record, completed) in progress {
         let stats = stats.get(&record.node).map(|node| node.stats).unwrap_or_default();
@@ -50,17 +53,19 @@ fn change_status(
         let copies_left = stats.transfers_left.filter(|left| *left == 0 || change.step != ChangeStep::Gather);
         // Only one old replica sends a partition's data. Transfers from the others merely compare it.
         let left_bytes = copies_left.and_then(|left| mean.estimate_bytes(left.div_ceil(sources)));
+        let lacks_space = stats.transferable_bytes == Some(0) && copies_left.is_some_and(|left| left > 0);
         let left_ms = match (left_bytes, stats.transfers_rate) {
+            _ if is_blocked || lacks_space => None,
             (Some(0), _) => Some(0),
             (Some(bytes), Some(rate @ 1..)) => Some(transfer_millis(bytes, rate)),
             _ => None,
         };
         nodes.push(TransferProgress {
             name: record.name.to_string(),
-            liveness: view.member(record.node).map_or(Liveness::Down, |member| member.liveness).into(),
+            liveness: liveness(record.node).into(),
             progress: completed.into(),
             is_waited_for: completed < required,
-            lacks_space: stats.transferable_bytes == Some(0) && copies_left.is_some_and(|left| left > 0),
+            lacks_space,
             transfers: stats.transfers,
             left: stats.transfers_left,
             bytes: stats.transfers_bytes,

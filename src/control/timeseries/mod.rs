@@ -93,8 +93,11 @@ pub async fn record(
                     continue;
                 }
                 let uptime = Duration::from_micros(clock.instant().0);
-                if let Some(taken) = sampler.take(t, uptime, &recorder) {
-                    series.send_modify(|series| series.add(taken));
+                if let Some((sample, current)) = sampler.take(t, uptime, &recorder) {
+                    let view = snapshots.borrow().view.clone();
+                    let members = view.iter().flat_map(|view| &view.members);
+                    let members = members.filter(|member| !member.is_removed).count();
+                    series.send_modify(|series| series.add((Sample { members, ..sample }, current)));
                 }
             }
             changed = snapshots.changed() => {

@@ -22,6 +22,9 @@ pub(crate) struct Sample {
     pub counts: BTreeMap<String, u64>,
     /// Latency histograms by name.
     pub times: BTreeMap<String, LatencyHistogram>,
+    /// Number of nodes in the cluster at that time, or 0 if it is unknown.
+    #[serde(default)]
+    pub members: usize,
 }
 
 /// The current activity of a node.
@@ -74,6 +77,7 @@ impl Sampler {
             span: u64::try_from(span.as_millis()).unwrap_or(u64::MAX),
             counts: counts(&before, after),
             times: latency_histograms(&before, after),
+            members: 0,
         };
         let levels = after.gauges.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
         Some((

@@ -58,11 +58,24 @@ const COLUMNS = [
   ['Pending hints', 'writes stored for nodes that are down', node => count(node.hints), node => node.hints > 0],
   [
     'Last in sync',
-    'when the node last verified that all its replicas were in sync',
+    'when its data last matched that of the other replicas, not counting removed nodes',
     syncAge,
     node => node.outOfSyncMs > OUT_OF_SYNC_MS,
   ],
 ]
+
+/** Returns how long ago the replicas last matched, and what that means. Nodes compare only with those that remain. */
+function lastInSync({ nodes, layout, change, health }, selected) {
+  const hasLostReplicas = nodes.some(node => node.state === 'removed' && node.partitions)
+  if (hasLostReplicas) return [null, 'lost replicas are not restored yet']
+  if (layout.copies === 1) return [null, 'each key has only one replica']
+  const members = nodes.filter(node => (!selected || node.name === selected) && node.state === 'member')
+  const ages = members.map(node => node.inSyncAgeMs).filter(age => age != null)
+  const age = ages.length ? Math.max(...ages) : null
+  if (change || health.partitions.underReplicated) return [age, 'some replicas may lack data']
+  const isOld = ages.length < members.length || age > 60000
+  return [age, isOld ? 'replicas may be missing newer writes' : 'the replicas had the same data then']
+}
 
 /** In larger clusters, unhealthy nodes are listed first. */
 const SMALL_CLUSTER = 16
@@ -75,7 +88,7 @@ function inOrder(nodes) {
 
 const LEVELS = { suspect: 'warn', down: 'bad' }
 const LIVENESS = { suspect: 'suspect', down: 'down' }
-const STATES = { staged: 'joining', leaving: 'leaving' }
+const STATES = { staged: 'joining', leaving: 'leaving', removed: 'removed' }
 
 export default function cluster() {
   let selected = null
@@ -107,7 +120,8 @@ export default function cluster() {
   const back = h('button', { type: 'button', className: 'quiet', onclick: () => select(selected) }, 'Show all nodes')
   const vitals = VITALS.map(vital => {
     const value = point => (selected ? point.nodes[selected]?.[vital.index] : vital.value(point))
-    const line = sparkline({ tone: vital.tone, value, floor: vital.floor })
+    const isPartial = point => !selected && point.missing > 0
+    const line = sparkline({ tone: vital.tone, value, floor: vital.floor, isPartial })
     const number = h('dd')
     return {
       ...vital,
@@ -201,7 +215,8 @@ export default function cluster() {
   }
 
   function drawVitals({ live, history }) {
-    setText(scope, selected ?? 'All nodes')
+    const missing = history.at(-1)?.missing
+    setText(scope, selected ?? (missing ? `All nodes (no data from ${missing})` : 'All nodes'))
     back.hidden = !selected
     for (const vital of vitals) {
       vital.line.update(history)
@@ -209,11 +224,9 @@ export default function cluster() {
       const number = vital.windowMs ? average(vital, history, live.at) : latest && vital.value(latest)
       setText(vital.number, vital.format(number))
     }
-    const members = live.cluster.nodes.filter(node => (!selected || node.name === selected) && node.state === 'member')
-    const ages = members.map(node => node.inSyncAgeMs).filter(age => age != null)
-    const isOld = ages.length < members.length || Math.max(...ages) > 60000
-    setText(sync, ages.length ? ago(Math.max(...ages)) : '–')
-    setText(syncNote, isOld ? 'replicas may be missing newer writes' : 'earlier writes are on all replicas')
+    const [age, note] = lastInSync(live.cluster, selected)
+    setText(sync, ago(age))
+    setText(syncNote, note)
   }
 
   function drawFlow({ live, history }) {

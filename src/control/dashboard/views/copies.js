@@ -2,13 +2,17 @@
 // Shows the versions that each replica stores of a key. It draws no conclusions from them.
 
 import { h, table } from '../dom.js'
-import { escapeKey, names, toUtf8 } from '../format.js'
+import { escapeKey, names, plural, toUtf8 } from '../format.js'
 import { timesCell, valueBox } from '../values.js'
 
 /** @typedef {{name: string, answered: boolean}} Replica */
 /**
  * @typedef {Parameters<typeof timesCell>[0] & {kind: keyof typeof LABELS | 'receipt', field?: string, counter?: string,
- *   valueBase64: string | null, valueBytes: number, on: string[]}} Version
+ *   valueBase64: string | null, valueBytes: number, decoded?: Decoded, on: string[]}} Version
+ */
+/**
+ * @typedef {{redisType: string, length: number,
+ *   elements: {nameBase64: string, valueBase64: string, valueBytes: number}[]}} Decoded
  */
 
 const LABELS = {
@@ -21,6 +25,20 @@ const LABELS = {
   ttlCleared: 'TTL cleared',
 }
 
+/** @param {Version} version */
+function value({ valueBase64, valueBytes, decoded }) {
+  if (!decoded) return valueBase64 === null ? [] : [valueBox(atob(valueBase64), valueBytes)]
+  const { redisType, length, elements } = decoded
+  const boxes = elements.map(({ valueBase64, valueBytes }) => valueBox(atob(valueBase64), valueBytes))
+  if (redisType === 'string') return boxes
+  const items = elements.flatMap(({ nameBase64, valueBase64 }, i) => [
+    h('dt', {}, escapeKey(atob(nameBase64))),
+    h('dd', {}, redisType === 'hash' ? boxes[i] : atob(valueBase64)),
+  ])
+  const size = plural(length, redisType === 'hash' ? 'field' : 'member')
+  return [h('small', {}, `${redisType} of ${size}${elements.length < length ? ', truncated' : ''}`), h('dl', {}, items)]
+}
+
 /**
  * @param {Version} version
  * @param {Replica[]} replicas
@@ -31,7 +49,7 @@ function row(version, replicas) {
   const content = [
     name ? h('b', {}, escapeKey(toUtf8(name)), ' ') : '',
     h('em', {}, LABELS[version.kind]),
-    version.valueBase64 === null ? '' : valueBox(atob(version.valueBase64), version.valueBytes),
+    ...value(version),
   ]
   const cells = replicas.map(({ name, answered }) => {
     const has = answered ? version.on.includes(name) : 'unknown'

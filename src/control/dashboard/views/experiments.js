@@ -121,5 +121,6 @@ export default function experiments({ request }) {
 
   const title = h('h1', {}, 'Experiments')
   const panel = h('section', { className: 'panel' }, h('h2', {}, 'Run a load test'), form, jobs, rejection, unknown)
-  return { root: h('div', { className: 'page' }, title, panel, list, none), update: () => call() }
+  const root = h('div', { className: 'page', 'data-shows': 'runs' }, title, panel, list, none)
+  return { root, update: () => call() }
 }

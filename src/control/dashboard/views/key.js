@@ -3,11 +3,10 @@
 // so a late response cannot appear under another key.
 
 import { h, icon, problem, table } from '../dom.js'
-import { clock, describeError, escapeKey, names, percentEncode, plural, toHex } from '../format.js'
+import { clock, dateTime, describeError, escapeKey, names, percentEncode, plural, toHex } from '../format.js'
 import { timesCell, valueBox } from '../values.js'
 import { copies } from './copies.js'
 import { editor, MAX_BYTES } from './editor.js'
-import { hashEditor } from './hash_editor.js'
 
 /** @typedef {{dot: string, valueBase64: string, lwwMillis: number, expiresAtMillis: number | null}} Value */
 /** @typedef {{nameBase64: string, isCounter: boolean, values: Value[]}} Field */
@@ -25,6 +24,13 @@ function title({ values, fields, revision }) {
 }
 
 /**
+ * The elements of a Redis hash or sorted set have no times of their own, so any of them stands for the key.
+ * @param {Value} element
+ */
+const lastWrite = ({ lwwMillis, expiresAtMillis }) =>
+  dateTime(lwwMillis) + (expiresAtMillis === null ? '' : `. It expires ${dateTime(expiresAtMillis)}`)
+
+/**
  * @param {string} key
  * @param {Contents} contents
  */
@@ -38,28 +44,30 @@ function notes(key, { values, fields, revision, redisType, readOnly }) {
     isAbsent && !/^=db\d+\//.test(key) && ['The Redis key with this name is ', redisLink, ' in database 0.'],
     values.length > 1 && 'The siblings were written concurrently. A get returns the first as the latest.',
     fields.some(field => field.values.length > 1) && 'Of concurrent values of a field, a get returns the first.',
-    redisType && `This is a Redis ${redisType}.`,
+    redisType && `This is a Redis ${redisType}, last written ${lastWrite(fields[0].values[0])}.`,
     isReadOnly && (revision || values.length > 1) && describeError(`Read-only here, because ${readOnly}`),
   ].filter(Boolean)
 }
 
 /**
  * @param {Contents} contents
- * @param {(name: string, value: string) => HTMLElement} editButton
+ * @param {(field: string) => void} edit
  */
-function fieldTable({ fields, redisType }, editButton) {
+function fieldTable({ fields, redisType }, edit) {
   const rows = fields.flatMap(({ nameBase64, isCounter, values }) =>
     values.map((value, i) => {
       const kind = isCounter ? 'counter' : values.length > 1 ? `sibling ${i + 1} of ${values.length}` : ''
       const text = atob(value.valueBase64)
       const name = h('td', {}, h('pre', {}, escapeKey(atob(nameBase64))), h('small', {}, kind))
-      if (redisType === 'hash' && text.length <= MAX_BYTES) name.append(editButton(atob(nameBase64), text))
+      const button = h('button', { type: 'button', onclick: () => edit(atob(nameBase64)) }, 'Edit')
+      if (redisType === 'hash' && text.length <= MAX_BYTES) name.append(button)
       const isNumber = isCounter || redisType === 'sorted set'
-      return h('tr', {}, name, h('td', {}, isNumber ? h('pre', {}, text) : valueBox(text)), timesCell(value))
+      const cell = h('td', {}, isNumber ? h('pre', {}, text) : valueBox(text))
+      return h('tr', {}, name, cell, redisType ? '' : timesCell(value))
     }),
   )
   const heads = redisType === 'sorted set' ? ['Member', 'Score'] : ['Field', 'Value']
-  return rows.length ? table('versions fields', [...heads, 'Written'], rows) : ''
+  return rows.length ? table('versions fields', redisType ? heads : [...heads, 'Written'], rows) : ''
 }
 
 /**
@@ -87,18 +95,19 @@ export function keyPanel(request, key) {
   const result = h('div', { className: 'result' }, h('p', { className: 'soft' }, 'Reading …'))
   const outcome = h('div', { className: 'outcome', role: 'status' })
   const stored = h('section', { className: 'copies' })
-  const form = editor(key, save)
-  let context = ''
-  const hash = hashEditor(changes => send('PATCH', { context, namesInBase64: true, ...changes }))
+  /** @param {string} message */
+  const reject = message => outcome.replaceChildren(problem(message))
+  const form = editor(key, send, reject)
   const root = h('fieldset', {}, result, outcome, form.elements, stored)
 
   /** @param {Contents} contents */
   function showContents(contents) {
-    const { values, fields, readOnly } = contents
-    context = contents.context
+    const { context, values, fields, readOnly } = contents
+    root.dataset.shows = JSON.stringify([context, values.map(value => value.dot)])
     const hasChoice = values.length > 1 && !readOnly
     const rows = values.map(value => {
-      const keep = h('button', { type: 'button', onclick: () => write(contents, [value]) }, 'Keep this')
+      const onclick = () => send('PUT', { context, from: [value.dot] })
+      const keep = h('button', { type: 'button', onclick }, 'Keep this')
       const box = valueBox(atob(value.valueBase64))
       return h('tr', {}, h('td', {}, box), timesCell(value), hasChoice ? h('td', {}, keep) : '')
     })
@@ -108,8 +117,7 @@ export function keyPanel(request, key) {
     result.replaceChildren(
       answer(hasSiblings ? 'warn' : 'ok', title(contents), [source, ...notes(key, contents)]),
       rows.length ? table('versions values', ['Value', 'Written', ...(hasChoice ? [h('td')] : [])], rows) : '',
-      fieldTable(contents, hash.editButton),
-      contents.redisType === 'hash' ? hash.root : '',
+      fieldTable(contents, form.edit),
     )
   }
 
@@ -128,25 +136,6 @@ export function keyPanel(request, key) {
   }
 
   /**
-   * @param {Contents} contents
-   * @param {string} value
-   */
-  function save(contents, value) {
-    if (value || contents.values.every(old => !old.valueBase64)) write(contents, contents.values, btoa(value))
-    else outcome.replaceChildren(problem('the box is empty, so nothing was written: `sloop put` stores empty values'))
-  }
-
-  /**
-   * Replaces the values in `contents` with `valueBase64`, or else with the one in `from`.
-   * @param {Contents} contents
-   * @param {Value[]} from
-   * @param {string} [valueBase64]
-   */
-  function write({ context }, from, valueBase64) {
-    send('PUT', { context, from: from.map(value => value.dot), valueBase64 })
-  }
-
-  /**
    * @param {string} method
    * @param {object} body
    */
@@ -158,7 +147,7 @@ export function keyPanel(request, key) {
       form.onSaved()
       outcome.replaceChildren(`Saved at ${clock(Date.now())}.`)
     } catch (error) {
-      outcome.replaceChildren(problem(/** @type {Error} */ (error).message))
+      reject(/** @type {Error} */ (error).message)
     }
     await read()
     root.disabled = false

@@ -49,6 +49,8 @@ export default function keys({ request }) {
 
   return {
     root: h('div', { className: 'page' }, h('h1', {}, 'Keys'), form, hint, found, listing.root),
+    /** The view works without the cluster's state, which takes the permission `metrics`. */
+    isStandalone: true,
     update() {},
     open(path) {
       if (path) lookUp(percentDecode(path))

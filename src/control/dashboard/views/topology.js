@@ -1,10 +1,11 @@
 // The topology view. Changes are staged, shown with their cost, and committed together, through the same API as
 // `sloop cluster`. The node explains the plan, and rejects a command if the plan has changed since it was shown.
 
-import { renderList, h, icon, problem, setAttr, setText } from '../dom.js'
-import { bytes, clock, count, describeError, percent, plural, quoteCommands, duration } from '../format.js'
+import { renderList, h, problem, setAttr, setText } from '../dom.js'
+import { bytes, clock, count } from '../format.js'
+import { heading, notice, planTable, review, summary, transferTable } from './plan.js'
 
-const timeLeft = ({ estimatedLeftMs }) => (estimatedLeftMs ? `, about ${duration(estimatedLeftMs)} left` : '')
+const CANCEL_POLL_MS = 500
 
 const ACTIONS = {
   leave: 'Leave (decommission)',
@@ -22,40 +23,26 @@ const STEPS = {
 }
 const NAMES = Object.keys(STEPS)
 
-function heading({ pending, leaving, staged, explanation }) {
-  if (pending) return explanation.cancellation ? 'Cancelling the layout change' : 'Layout change in progress'
-  if (leaving.length) return `${plural(leaving.length, 'node is', 'nodes are')} still leaving`
-  return staged.length ? `${plural(staged.length, 'change')} staged` : 'No staged changes'
+/** Returns whether a node is in no layout, so that its removal needs no commit. */
+const isOutside = ({ name, partitions }, plan) => !partitions && !plan.nodes.find(load => load.name === name)?.before
+
+/** Says what the leave, removal or replacement of a node does. */
+function consequence(action, node, plan) {
+  const { name, partitions, keys, diskBytes, walBytes } = node
+  const loss = `Writes that only ${name} has are lost, and ${name} can never return with its present data.`
+  if (action === 'remove' && isOutside(node, plan)) {
+    return `${name} is not in the layout, so it is removed at once, without a commit. ${loss}`
+  }
+  const data = keys == null ? '' : `: ${count(keys)} keys, ${bytes(diskBytes + walBytes)}`
+  const effect = {
+    leave: 'it hands them over to the other members and leaves.',
+    remove: `these replicas count as lost, and the other members rebuild them. ${loss}`,
+    replace: `a node that starts as ${name} on an empty data directory takes its place. ${loss}`,
+  }[action]
+  return `${name} replicates ${partitions} partitions${data}. After the commit, ${effect}`
 }
 
-function summary({ stored, pending, staged, explanation }, change) {
-  if (explanation.cancellation) return describeError(explanation.cancellation)
-  if (pending) return `From layout ${stored.number} to ${pending.number}${change ? timeLeft(change) : ''}.`
-  const advice = staged.length ? '' : ' Start a node with --join, or stage a change below.'
-  return `Layout ${stored.number} is active.${advice} Changes take effect only when you commit them.`
-}
-
-function cost({ estimatedBytes, estimatedMs, copies }) {
-  const estimate = `About ${bytes(estimatedBytes)} to copy, in ${duration(estimatedMs)} or more.`
-  const transfer = estimatedBytes === null ? 'The amount of data to copy is unknown.' : estimate
-  return `${transfer} Every key will have ${plural(copies, 'replica')}.`
-}
-
-const notice = (level, text) => h('li', { 'data-level': level }, icon(level), quoteCommands(text))
-
-/** Creates the elements that describe the staged changes, for the page and for the confirmation. */
-function review(plan) {
-  const { changes, consequences, warnings, isQueued } = plan.explanation
-  if (!changes.length) return []
-  const item = (text, i) => h('li', {}, text, plan.staged[i].isCommitted ? ' (committed)' : '')
-  const notices = [...consequences, ...warnings].map(text => notice('warn', text))
-  return [
-    h('ul', { className: 'staged' }, changes.map(item)),
-    h('p', { className: 'cost' }, cost(plan), isQueued ? ' This follows the change in progress by itself.' : ''),
-    h('ul', { className: 'notices' }, notices),
-    plan.rejection && !isQueued ? problem(`Cannot commit yet: ${plan.rejection}`) : '',
-  ]
-}
+const stillStaged = ({ explanation: { changes } }) => (changes.length ? ` Still staged: ${changes.join('; ')}.` : '')
 
 export default function topology({ request, refresh }) {
   let state = null
@@ -74,45 +61,66 @@ export default function topology({ request, refresh }) {
   const planOutcome = h('div', { className: 'outcome', role: 'status' })
   const formOutcome = h('div', { className: 'outcome', role: 'status' })
 
-  /** Sends a command. Its outcome stays in `status` until the next one. `describe` gets the resulting plan. */
-  async function submit(name, body, status, describe) {
+  /**
+   * Sends a command for the plan `reviewed`. `describe` gets the resulting plan, and returns the outcome, which stays
+   * in `status` until the next command.
+   */
+  async function submit(name, reviewed, body, status, describe) {
     planOutcome.replaceChildren()
     formOutcome.replaceChildren()
     setText(status, 'Sending …')
+    const options = { method: 'POST', body: JSON.stringify({ ...body, revision: reviewed.revision }) }
+    const [{ value, reason }] = await Promise.allSettled([request(`/admin/cluster/${name}`, options)])
+    polling = null
+    refresh()
+    await poll()
     try {
-      const plan = await request(`/admin/cluster/${name}`, { method: 'POST', body: JSON.stringify(body) })
-      setText(status, `${clock(Date.now())} ${describe(plan)}`)
+      if (reason) throw reason
+      const outcome = await describe(value)
+      setText(status, `${clock(Date.now())} ${outcome}`)
     } catch (error) {
       status.replaceChildren(problem(error.message))
     }
-    polling = null
-    poll()
-    refresh()
   }
 
-  /** Asks before it sends a command for the plan that is on the screen now. */
-  function confirm(name, question, details, label, outcome) {
-    const { revision } = shown
-    const decide = event => event.submitter.value && submit(name, { revision }, planOutcome, () => outcome)
+  function confirm(question, details, label, action) {
+    const decide = event => event.submitter.value && action()
     const choices = [h('button', {}, 'Back'), h('button', { className: 'primary', value: 'yes' }, label)]
     const buttons = h('div', { className: 'buttons' }, choices)
     const form = h('form', { method: 'dialog', onsubmit: decide }, h('h2', {}, question), details, buttons)
-    const dialog = h('dialog', { onclose: () => dialog.remove() }, form)
+    const dialog = h('dialog', { 'data-shows': question, onclose: () => dialog.remove() }, form)
     root.append(dialog)
     dialog.showModal()
   }
 
   function confirmCommit() {
+    const plan = shown
     const note = h('p', {}, 'You can cancel until all transfers have finished. That undoes no removal or replacement.')
-    confirm('commit', 'Commit the staged changes?', [...review(shown), note], 'Commit', 'Committed.')
+    const commit = () => submit('commit', plan, {}, planOutcome, () => 'Committed.')
+    confirm('Commit the staged changes?', [...review(plan), note], 'Commit', commit)
+  }
+
+  /** Waits until the members have decided whether to cancel the change to layout `number`. */
+  async function cancellation(number, plan) {
+    setText(planOutcome, 'Asked all members to cancel the change …')
+    while (plan.explanation.cancellation && root.isConnected) {
+      await new Promise(resolve => setTimeout(resolve, CANCEL_POLL_MS))
+      plan = await request('/admin/cluster/plan').catch(() => plan)
+    }
+    await poll()
+    // A cancellation skips the number of the cancelled layout.
+    if (plan.stored.number > number) return `The change to layout ${number} is cancelled.${stillStaged(plan)}`
+    throw new Error(`the change to layout ${number} went ahead before all members had agreed to cancel it`)
   }
   function confirmCancel() {
+    const plan = shown
     const note = h('p', {}, 'Once all members agree, the change stops, and the copies that it has made are deleted.')
-    confirm('cancel', 'Cancel the layout change?', note, 'Cancel the change', 'Asked all members to cancel the change.')
+    const cancel = () => submit('cancel', plan, {}, planOutcome, next => cancellation(plan.stored.number + 1, next))
+    confirm('Cancel the layout change?', note, 'Cancel the change', cancel)
   }
   function discard() {
-    submit('clear', { revision: shown.revision }, planOutcome, ({ explanation: { changes } }) =>
-      changes.length ? `Discarded all that can be. Still staged: ${changes.join('; ')}.` : 'Discarded all changes.',
+    submit('clear', shown, {}, planOutcome, plan =>
+      plan.staged.length ? `Discarded all that can be.${stillStaged(plan)}` : 'Discarded all changes.',
     )
   }
   const commit = h('button', { type: 'button', className: 'primary', onclick: confirmCommit }, 'Commit')
@@ -149,9 +157,17 @@ export default function topology({ request, refresh }) {
   }
   function stage(event) {
     event.preventDefault()
+    const [plan, name] = [shown, action.value]
+    const member = state.live.cluster.nodes.find(other => other.name === node.value)
+    if (!plan || !member) return formOutcome.replaceChildren(problem('there is no plan to change yet'))
     const weight = /^\s*\d+\s*$/.test(value.value) ? +value.value : value.value
-    const more = { weight: { weight }, zone: { zone: value.value.trim() } }[action.value]
-    submit(action.value, { node: node.value, ...more }, formOutcome, () => 'Done. Review the plan above.')
+    const more = { weight: { weight }, zone: { zone: value.value.trim() } }[name]
+    const isRemoved = next => name === 'remove' && !next.staged.some(change => change.node === member.name)
+    const describe = next => (isRemoved(next) ? `Removed ${member.name}.` : 'Done. Review the plan above.')
+    const send = () => submit(name, plan, { node: member.name, ...more }, formOutcome, describe)
+    if (more) return send()
+    const label = name === 'remove' && isOutside(member, plan) ? 'Remove now' : 'Stage'
+    confirm(`${ACTIONS[name]}: ${member.name}?`, h('p', {}, consequence(name, member, plan)), label, send)
   }
   const form = h(
     'form',
@@ -166,53 +182,18 @@ export default function topology({ request, refresh }) {
   )
   updateForm()
 
-  const rows = h('tbody')
-  const columns = ['Node', 'Current and planned', 'Partitions', 'Transfer', 'Time']
-  const heads = columns.map(name => h('th', { scope: 'col' }, name))
-  const table = h(
-    'table',
-    { className: 'plan' },
-    h('caption', {}, 'Partitions per node'),
-    h('thead', {}, h('tr', {}, heads)),
-    rows,
-  )
+  const loads = planTable()
+  const transfers = transferTable()
 
-  function row({ name }) {
-    const bars = h(
-      'td',
-      { className: 'bars' },
-      h('meter', { className: 'before', min: 0 }),
-      h('meter', { className: 'after', min: 0 }),
-    )
-    return h('tr', {}, h('th', { scope: 'row' }, name, h('small')), bars, h('td'), h('td'), h('td'))
-  }
-
-  function drawRow(row, load, max, change) {
-    const [before, after] = row.querySelectorAll('meter')
-    before.max = after.max = max
-    before.value = load.before
-    after.value = load.after
-    before.hidden = load.before === load.after
-    const moving = change?.nodes.find(other => other.name === load.name)
-    const liveness = state.live.cluster.nodes.find(other => other.name === load.name)?.liveness ?? 'up'
-    const notes = [liveness !== 'up' && liveness, shown.leaving.includes(load.name) && 'leaving'].filter(Boolean)
-    setText(row.querySelector('small'), notes.length ? ` ${notes.join(', ')}` : '')
-    const [, , partitions, toCopy, time] = row.children
-    setText(
-      partitions,
-      load.before === load.after ? count(load.before) : `${count(load.before)} → ${count(load.after)}`,
-    )
-    if (moving) {
-      setText(
-        toCopy,
-        moving.transfers ? `${percent(1 - moving.left / moving.transfers)} of ${count(moving.transfers)}` : '–',
-      )
-      const progress = moving.isWaitedFor ? `in progress${timeLeft(moving)}` : 'waits for the others'
-      setText(time, moving.lacksSpace ? 'paused: its disk is nearly full' : progress)
-    } else {
-      setText(toCopy, load.gains ? bytes(load.estimatedBytes) : '–')
-      setText(time, load.gains ? duration(load.estimatedMs) : '–')
-    }
+  function drawTables(plan, change) {
+    const { nodes } = state.live.cluster
+    const trouble = name => nodes.find(node => node.name === name && node.liveness !== 'up')?.liveness
+    const max = Math.max(...plan.nodes.map(load => Math.max(load.before, load.after)), 1)
+    const all = [...plan.nodes, ...plan.leaving.map(name => ({ name, before: 0, after: 0, gains: 0 }))]
+    const notes = ({ name }) => [trouble(name), plan.leaving.includes(name) && 'leaving']
+    loads.update(all.map(load => ({ ...load, max, notes: notes(load) })))
+    const pause = ({ name, lacksSpace }) => [trouble(name), lacksSpace && 'paused: its disk is nearly full']
+    transfers.update(change?.nodes.map(node => ({ ...node, notes: pause(node) })) ?? [])
   }
 
   function drawSteps(change) {
@@ -227,6 +208,7 @@ export default function topology({ request, refresh }) {
     const { nodes, health } = state.live.cluster
     if (JSON.stringify(plan) !== JSON.stringify(shown)) staged.replaceChildren(...review(plan))
     shown = plan
+    root.dataset.shows = plan.revision
     renderList(
       node,
       nodes,
@@ -246,15 +228,7 @@ export default function topology({ request, refresh }) {
     commit.hidden = clear.hidden = !plan.staged.length || plan.explanation.isQueued
     commit.disabled = !!plan.rejection
     cancel.hidden = !plan.canCancel
-    const leaving = plan.leaving.map(name => ({ name, before: 0, after: 0 }))
-    const max = Math.max(...plan.nodes.map(load => Math.max(load.before, load.after)), 1)
-    renderList(
-      rows,
-      [...plan.nodes, ...leaving],
-      load => load.name,
-      row,
-      (row, load) => drawRow(row, load, max, change),
-    )
+    drawTables(plan, change)
   }
 
   async function fetchAndDraw(responses) {
@@ -265,7 +239,7 @@ export default function topology({ request, refresh }) {
     unknown.replaceChildren(reason ? problem(`the plan cannot be read: ${reason.message}`) : '')
     root.classList.toggle('old', !!reason)
     now.disabled = !!reason
-    now.hidden = table.hidden = !shown
+    now.hidden = !shown
   }
 
   function poll() {
@@ -275,7 +249,8 @@ export default function topology({ request, refresh }) {
   }
 
   const stager = h('section', { className: 'panel' }, h('h2', {}, 'Stage a change'), form, formOutcome)
-  const root = h('div', { className: 'page' }, h('h1', {}, 'Topology'), unknown, now, table, stager)
+  const tables = [transfers.root, loads.root]
+  const root = h('div', { className: 'page' }, h('h1', {}, 'Topology'), unknown, now, tables, stager)
   return {
     root,
     update(next) {

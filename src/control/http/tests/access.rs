@@ -97,6 +97,17 @@ async fn each_permission_allows_only_its_routes() {
 }
 
 #[tokio::test]
+async fn keys_view_needs_only_the_read_permission_for_the_key() {
+    let (node, _) = node(&[("reader", "read", "cart:")]);
+    let server = TestServer::with_node(node, Some("reader"));
+    for path in ["/admin/contents", "/admin/copies/"] {
+        for (key, status) in [("cart:1", StatusCode::OK), ("secret", StatusCode::FORBIDDEN)] {
+            assert_eq!(server.get(&format!("{path}?hex={}", hex::encode(key))).await.status, status, "{path} {key}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn node_token_may_only_forward_a_scrub() {
     let server = TestServer::start(Some("secret")).await;
     let other = server.with_token(None);

@@ -69,6 +69,24 @@ async fn fields_and_hashes_are_shown_but_not_overwritten() {
 }
 
 #[tokio::test]
+async fn copies_of_a_hash_are_decoded_even_if_it_is_large() {
+    let server = TestServer::start(None).await;
+    let long = "v".repeat(5_000);
+    for (name, value) in [("a", "1"), ("b", &*long), ("c", "3")] {
+        server.send(Method::PATCH, "/kv/=h", &[], json!({"set": {name: value}}).to_string()).await;
+    }
+    let elements = json!([
+        {"nameBase64": "YQ==", "valueBase64": "MQ==", "valueBytes": 1},
+        {"nameBase64": "Yg==", "valueBase64": BASE64.encode(&long[..4_093]), "valueBytes": 5_000},
+    ]);
+    let decoded = &server.get("/admin/copies/=h").await.json()["versions"][0]["decoded"];
+    assert_eq!(*decoded, json!({"redisType": "hash", "length": 3, "elements": elements}));
+
+    store(&server, "h", HASH, &[]).await;
+    assert_eq!(server.get("/admin/copies/h").await.json()["versions"][0]["decoded"], Json::Null);
+}
+
+#[tokio::test]
 async fn edited_string_does_not_become_a_hash() {
     let server = TestServer::start(None).await;
     for key in ["=db0/s", "=db15/s"] {

@@ -83,7 +83,7 @@ async fn overview_returns_history_since_a_time() {
         later["history"],
         json!([{
             "t": 4_000, "rates": {"reads": 21.0}, "times": {}, "nodes": {"node-a": [21.0, null, null]},
-            "attempts": {"node-a": 0}
+            "attempts": {"node-a": 0}, "missing": 0
         }])
     );
     assert_eq!(server.get("/admin/live?since=yesterday").await.status, StatusCode::BAD_REQUEST);

@@ -112,10 +112,19 @@ async fn revision_reaches_membership_with_its_command() {
         Err(CommandError::PlanChanged)
     })
     .await;
-    let shown = json!({"revision": server.get("/admin/cluster/plan").await.json()["revision"]});
-    let commands = [("commit", AdminCommand::Commit), ("clear", AdminCommand::Clear), ("cancel", AdminCommand::Cancel)];
-    for (path, command) in commands {
-        let response = server.post(&format!("/admin/cluster/{path}"), &shown).await;
+    let shown = server.get("/admin/cluster/plan").await.json();
+    for (path, mut body, command) in [
+        ("commit", json!({}), AdminCommand::Commit),
+        ("clear", json!({}), AdminCommand::Clear),
+        ("cancel", json!({}), AdminCommand::Cancel),
+        ("leave", json!({"node": "node-a"}), AdminCommand::Leave(id())),
+        ("remove", json!({"node": "node-a"}), AdminCommand::Remove(id())),
+        ("replace", json!({"node": "node-a"}), AdminCommand::Replace { node: id(), by: None }),
+        ("weight", json!({"node": "node-a", "weight": 2}), AdminCommand::Weight(id(), 2)),
+        ("zone", json!({"node": "node-a", "zone": "z"}), AdminCommand::Zone(id(), "z".into())),
+    ] {
+        body["revision"] = shown["revision"].clone();
+        let response = server.post(&format!("/admin/cluster/{path}"), &body).await;
         response.assert_error(StatusCode::CONFLICT, "the plan has changed");
         let expected = AdminCommand::IfPlan { revision: plan().revision(), command: Box::new(command) };
         assert_eq!(received.try_recv().unwrap(), expected);

@@ -1,5 +1,6 @@
 // Drives the system's Chromium with Playwright, which `.ci/run setup` installs.
 
+import assert from 'node:assert/strict'
 import { createRequire } from 'node:module'
 import { execFileSync } from 'node:child_process'
 import { setTimeout as sleep } from 'node:timers/promises'
@@ -26,6 +27,16 @@ const OBSERVE_SHIFTS = `
       for (const { node } of shift.sources) shifts.elements.add(node?.className || node?.nodeName)
     }
   }).observe({ type: 'layout-shift', buffered: true })`
+
+/** Runs in the page. Counts the requests that change something, at the moment at which they are sent. */
+const COUNT_WRITES = `
+  window.writes = 0
+  window.fetch = new Proxy(fetch, {
+    apply(fetch, _, [url, options]) {
+      if (options?.method) writes++
+      return fetch(url, options)
+    },
+  });`
 
 /** Runs in the page. Checks for overflow, unnamed controls, low contrast (WCAG 2, level AA) and layout shifts. */
 function findProblems() {
@@ -90,7 +101,7 @@ export async function openPage(browser, url, options = {}) {
     reducedMotion: reducedMotion ? 'reduce' : 'no-preference',
   })
   const page = new Page(tab)
-  await tab.addInitScript(OBSERVE_SHIFTS + initScript)
+  await tab.addInitScript(COUNT_WRITES + OBSERVE_SHIFTS + initScript)
   await tab.goto(url)
   return page
 }
@@ -129,9 +140,38 @@ class Page {
     await this.until('performance.now() > 2500')
   }
 
-  /** Clicks the button with this label inside the first element that matches `selector` and contains `text`. */
-  click(label, selector = 'body', text = '') {
-    return this.tab.locator(selector, { hasText: text }).first().getByRole('button', { name: label }).click()
+  /** Finds the button with this label inside the first element that matches `selector` and contains `text`. */
+  button(label, selector = 'body', text = '') {
+    return this.tab.locator(selector, { hasText: text }).first().getByRole('button', { name: label, exact: true })
+  }
+
+  /** Clicks a button. A key comes first, so that the click is a new gesture however soon it follows the last one. */
+  async click(...button) {
+    await this.tab.keyboard.press('Shift')
+    await this.button(...button).click()
+  }
+
+  /**
+   * Double-clicks and then triple-clicks a button. The later clicks wait until the expression `settled` holds, so that
+   * they hit whatever the first one has caused. Checks that they write nothing, and close no dialog.
+   */
+  async doubleClick(button, settled) {
+    await this.click(...button)
+    await this.until(settled)
+    const effects = "[writes, !$('dialog[open]')]"
+    const before = await this.evaluate(effects)
+    for (const clickCount of [2, 3]) {
+      await this.tab.mouse.down({ clickCount })
+      await this.tab.mouse.up({ clickCount })
+    }
+    assert.deepEqual(await this.evaluate(effects), before, `a repeated click on ${button[0]} has acted`)
+  }
+
+  /** Double-clicks a button of the Keys view, and returns the page's message about the write. */
+  async write(...button) {
+    await this.evaluate("$('.outcome').replaceChildren()")
+    await this.doubleClick(button, "$('.found fieldset:enabled .outcome')?.textContent")
+    return this.tab.textContent('.outcome')
   }
 
   /** Fills in a form, by the IDs of its fields, and submits it. */

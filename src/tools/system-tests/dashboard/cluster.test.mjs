@@ -130,17 +130,6 @@ test('the keyboard reaches everything', SLOW, async () => {
   await page.until("document.activeElement?.id === 'key'")
 })
 
-test('an operator resolves siblings by keeping one', SLOW, async () => {
-  await write(2, 'cart:17', 'pear')
-  await page.submit('.lookup', { key: 'cart:17' })
-  await page.until("$('.answer h2')?.textContent === '2 siblings'")
-  await page.click('Keep this', '.versions tr', 'apple')
-  await page.until("$('.answer h2')?.textContent === 'One value'")
-  assert.match(await page.evaluate("$('.versions').innerText"), /apple/)
-  const kept = await fetch(`${http(3)}/kv/cart:17`)
-  assert.equal((await kept.json()).siblings.length, 1)
-})
-
 test('resolving siblings keeps the expiry', SLOW, async () => {
   const resolutions = [
     ['kept', 0, () => page.click('Keep this', '.versions tr', 'kept-early')],
@@ -201,22 +190,15 @@ test('the dashboard reads and writes behind nginx, without a token', SLOW, async
   }
 })
 
-test('a change can be staged and discarded', SLOW, async () => {
-  await page.evaluate('document.activeElement.blur()')
-  await page.tab.keyboard.press('4')
-  await page.until("$('.plan tbody tr')")
-  await page.submit('.stage', { what: 'weight', value: 2 })
-  await page.until("$('.staged li')?.textContent === 'n1 gets weight 2 instead of 1'")
-  await page.click('Discard')
-  await page.until("!$('.staged li')")
-})
-
-test('an experiment puts a load on the cluster', SLOW, async () => {
-  await page.tab.keyboard.press('5')
-  await page.until("$('#speed')")
-  await page.submit('.stage', { speed: 100, seconds: 5 })
-  await page.until("$('.runs li')?.dataset.state === 'running'")
-  await page.until("/no errors/.test($('.runs li').innerText)", 60000)
+test('a double click starts or stops one experiment', SLOW, async () => {
+  await page.evaluate("location.hash = 'experiments'")
+  const newest = (count, text) => `$('.runs').children.length === ${count} && ${text}.test($('.runs li').innerText)`
+  await page.doubleClick(['Run'], newest(1, /%/))
+  await page.doubleClick(['Stop'], newest(1, /stopped/))
+  await page.tab.fill('#speed', '100')
+  await page.tab.fill('#seconds', '5')
+  await page.doubleClick(['Start'], newest(2, /%/))
+  await page.until(newest(2, /no errors/), 60000)
 })
 
 test('a node that joins gets its share', SLOW, async () => {
@@ -236,6 +218,7 @@ test('a decommission looks finished only when the node has left', SLOW, async ()
   await page.tab.keyboard.press('4')
   await page.until("$('#who [value=n4]')")
   await page.submit('.stage', { who: 'n4', what: 'leave' })
+  await page.click('Stage', 'dialog')
   await page.click('Commit')
   await page.click('Commit', 'dialog')
   await page.until("/^n4 is leaving.*keep it running/.test($('.departures').textContent)")
@@ -253,6 +236,7 @@ test('a node that is killed is down within 20 seconds', SLOW, async () => {
   await page.until(headline('n2 is down'), 20000)
   await page.until("$('.hub b').textContent === '2'")
   assert.match(await page.evaluate('document.title'), /^n2 is down/)
+  await page.until("$('.scope h2').textContent === 'All nodes (no data from 1)'")
 })
 
 test('losing the serving node is shown within 5 seconds', SLOW, async () => {

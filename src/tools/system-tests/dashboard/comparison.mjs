@@ -1,6 +1,7 @@
 // Asserts that a page shows what the CLI prints.
 
 import assert from 'node:assert/strict'
+import { isDeepStrictEqual } from 'node:util'
 
 import { redis, sloop, succeed } from './six_nodes.mjs'
 
@@ -70,40 +71,69 @@ export async function compareKey(page, key) {
 }
 
 /** Runs in the page. Returns the plan in the form of `printedPlan`. */
-const SHOWN_PLAN = `JSON.stringify({
-  changes: [...document.querySelectorAll('.now .staged li')].map(item => item.textContent),
-  sentences: [...document.querySelectorAll('.now :is(.departures li, .review li[data-level], .review .problem)')]
-    .map(item => item.textContent.replace(/[“”]/g, '\`').replace(/\\.$/, '')),
-  partitions: $('.now .staged') ? [...document.querySelectorAll('.plan tbody tr')]
-    .map(row => row.cells[0].firstChild.data + ' ' + row.cells[2].textContent) : [],
-  replicas: $('.now .cost')?.textContent.match(/Every key will have .*?\\./)[0],
-  isInProgress: $('.now h2').textContent === 'Layout change in progress',
-  canCommit: $('.now .primary').matches(':not([hidden], :disabled)'),
-})`
+const SHOWN_PLAN = `
+  const texts = selector => [...document.querySelectorAll(selector)].map(element => element.textContent);
+  ({
+    layouts: $('.now > p').textContent.match(/ayout (\\d+)(?: to (\\d+))?/).slice(1).filter(Boolean),
+    changes: texts('.now .staged li'),
+    sentences: texts('.now :is(.departures li, .review li[data-level], .review .problem)')
+      .map(text => text.replace(/[“”]/g, '\`').replace(/\\.$/, '')),
+    rows: [...document.querySelectorAll('.plan tbody tr')]
+      .map(({ cells }) => [...cells].slice(0, 7).map(cell => cell.firstChild.data)),
+    cost: $('.now .cost')?.textContent.replace(/^About /, '') ?? '',
+    isInProgress: $('.now h2').textContent === 'Layout change in progress',
+    canCommit: $('.now .primary').matches(':not([hidden], :disabled)'),
+  })`
+
+const QUEUED = 'This follows the change in progress by itself.'
 
 function printedPlan(text) {
   const lines = text.trimEnd().split('\n')
-  const row = /^(n\d) +\S+ +(\d+) +(\d+) /
+  const row = /^n\d +\S+ +\d+ +\d+ /
   const other = /^( {2}|~|NODE|staged changes|No changes|Start the change|A change from|This follows)/
-  const partitions = lines.map(line => line.match(row)).filter(Boolean)
+  const cost = lines.find(line => line.startsWith('~'))?.replaceAll('~', '') ?? ''
+  const cells = line => line.split(/ {2,}/).map(cell => (cell === '-' ? '–' : cell.replace(/^~/, '')))
   return {
+    layouts: text.match(/layout (\d+)(?: to (\d+))?/)?.slice(1).filter(Boolean),
     changes: lines.filter(line => line.startsWith('  ')).map(line => line.trim()),
     sentences: lines
       .filter(line => !row.test(line) && !other.test(line))
       .map(line => line.replace(/^Warning: |\.$/g, '')),
-    partitions: partitions.map(
-      ([, name, before, after]) => `${name} ${before}${before === after ? '' : ` → ${after}`}`,
-    ),
-    replicas: text.match(/Every key will have .*?\./)?.[0],
+    rows: lines.filter(line => row.test(line)).map(cells),
+    cost: text.includes(QUEUED) ? `${cost} ${QUEUED}` : cost,
     isInProgress: text.startsWith('A change from'),
     canCommit: text.includes('Start the change'),
   }
 }
 
-/** Waits until the page shows the plan that `sloop cluster plan` prints, and returns that text. */
+const UNITS = { B: 1, KiB: 2 ** 10, MiB: 2 ** 20, s: 1, min: 60 }
+const QUANTITY = /([\d.]+) (B|KiB|MiB|s|min)\b/g
+
+/** Returns `shown` with the sizes and times of `printed`, where they differ only in how they are rounded. */
+function withRoundingOf(shown, printed) {
+  const others = JSON.stringify(printed).matchAll(QUANTITY)
+  const text = JSON.stringify(shown).replace(QUANTITY, (own, number, unit) => {
+    const [other, otherNumber, otherUnit] = others.next().value ?? []
+    const step = (number, unit) => UNITS[unit] * (number.includes('.') ? 0.1 : 1)
+    const difference = Math.abs(number * UNITS[unit] - otherNumber * UNITS[otherUnit])
+    return other && difference <= Math.max(step(number, unit), step(otherNumber, otherUnit)) ? other : own
+  })
+  return JSON.parse(text)
+}
+
+/** Waits until the page shows every field that `sloop cluster plan` prints, and returns that text. */
 export async function comparePlan(page) {
-  const text = await succeed('cluster', 'plan')
-  const expected = JSON.stringify(JSON.stringify(printedPlan(text)))
-  await page.until(`$('.plan tbody tr') && ${SHOWN_PLAN} === ${expected}`)
-  return text
+  await page.until("$('.plan tbody tr')")
+  // The page lags by a poll, and the estimates follow the size of the data.
+  for (const deadline = Date.now() + 20000; ; ) {
+    const text = await succeed('cluster', 'plan')
+    const printed = printedPlan(text)
+    const shown = await page.evaluate(SHOWN_PLAN)
+    // Without a change, the CLI prints less than the page shows.
+    printed.layouts ??= shown.layouts
+    if (!printed.changes.length) shown.rows = []
+    const rounded = withRoundingOf(shown, printed)
+    if (isDeepStrictEqual(rounded, printed)) return text
+    if (Date.now() > deadline) assert.deepEqual(rounded, printed)
+  }
 }

@@ -43,13 +43,6 @@ async function open(context, name, texts) {
   return { page, key }
 }
 
-/** Clicks a button that writes, and returns the page's message about it. */
-async function write(page, ...button) {
-  await page.click(...button)
-  await page.until("$('.found fieldset:enabled .outcome')?.textContent")
-  return page.tab.textContent('.outcome')
-}
-
 async function leaveAndReturn(page) {
   await page.evaluate("location.hash = 'requests'")
   await page.until("!$('#key')")
@@ -63,7 +56,7 @@ async function assertOnlyOverwrites(page, key) {
   await page.tab.fill('#draft', 'eve again')
   await page.lookUp(await page.tab.inputValue('#key'))
   assert.equal(await page.tab.isDisabled('.merge .primary'), true)
-  assert.match(await write(page, 'Overwrite'), /^Saved/)
+  assert.match(await page.write('Overwrite'), /^Saved/)
   assert.deepEqual(key.sent, [...before, 'eve again'])
   assert.equal(await page.tab.isVisible('.merge .problem'), false)
 }
@@ -84,24 +77,24 @@ test('a draft replaces a later value only with Overwrite', async context => {
 test('a rejected save cannot be repeated, and an unedited box follows the key', async context => {
   const { page, key } = await open(context, '=k', ['ann'])
   key.set('bob')
-  assert.match(await write(page, 'Save'), /has changed/)
+  assert.match(await page.write('Save'), /has changed/)
   assert.equal(await page.tab.inputValue('#draft'), 'bob')
   await page.tab.fill('#draft', 'eve')
   key.set('cat')
-  assert.match(await write(page, 'Save'), /has changed/)
+  assert.match(await page.write('Save'), /has changed/)
   await assertOnlyOverwrites(page, key)
 })
 
 test('an empty box does not replace siblings of which only the latest is empty', async context => {
   const { page, key } = await open(context, 'k', ['', 'data'])
-  assert.match(await write(page, 'Replace all'), /nothing was written/)
+  assert.match(await page.write('Replace all'), /nothing was written/)
   assert.deepEqual(key.sent, [])
 })
 
 test('keeping a sibling and changing the token both drop a draft', async context => {
   const { page, key } = await open(context, 'k', ['ann', 'bob'])
   await page.tab.fill('#draft', 'eve')
-  assert.match(await write(page, 'Keep this', '.values tr', 'bob'), /^Saved/)
+  assert.match(await page.write('Keep this', '.values tr', 'bob'), /^Saved/)
   assert.equal(await page.tab.isVisible('#draft'), false)
 
   key.set('cat', 'dan')
@@ -109,7 +102,7 @@ test('keeping a sibling and changing the token both drop a draft', async context
   await page.tab.fill('#draft', 'eve')
   await page.click('Token')
   await page.submit('.token form', { token: 'second' })
-  await page.until("$('.found [aria-busy=false]')")
+  await page.until("!$('dialog') && $('.found [aria-busy=false]')")
   assert.equal(await page.tab.inputValue('#draft'), 'cat')
 })
 
@@ -132,24 +125,60 @@ test('copies of a version that differ are shown on their own replicas', async co
   assert.match(rows.join('\n'), /^hello.*presentmissingpresent\nother.*missingpresentmissing$/)
 })
 
-test('the fields of a hash are patched with the context that was shown', async context => {
-  const { page } = await open(context, '=other', [])
-  const sent = []
-  const values = [{ dot: '0:7', valueBase64: btoa('a\r'), lwwMillis: 0, expiresAtMillis: null }]
-  const fields = [{ nameBase64: btoa('\xff'), isCounter: false, values }]
-  const hash = { at: 0, answeredBy: [], context: 'c', revision: '7', values: [], fields, redisType: 'hash' }
-  await page.tab.route(/admin\/contents/, route => {
-    if (route.request().method() === 'PATCH') sent.push(route.request().postDataJSON())
-    return route.fulfill({ json: { ...hash, readOnly: 'it is a hash' } })
-  })
-  await page.lookUp('=hash')
-  for (const name of ['Edit', 'Set field', 'Remove field']) {
-    await page.tab.getByRole('button', { name, exact: true }).click()
+test('a large value is put into the box only on request', async context => {
+  const value = '\xff\n'.repeat(2 ** 14) + '!'
+  const { page, key } = await open(context, '=k', [value])
+  assert.equal(await page.tab.isVisible('#draft'), false)
+  await page.click('Edit this value')
+  assert.match(await page.write('Save'), /^Saved/)
+  assert.deepEqual(key.sent, [value])
+})
+
+test('a value that appears between press and release is not replaced', async context => {
+  const { page, key } = await open(context, 'k', ['ann', 'amy'])
+  await page.button('Replace all').hover()
+  await page.tab.mouse.down()
+  key.set('ann', 'bob')
+  await page.submit('.lookup', {})
+  await page.until("/bob/.test($('.values').textContent)")
+  await page.tab.mouse.up()
+  assert.deepEqual(await page.evaluate("[writes, $('#dropped').hidden]"), [0, false])
+  assert.match(await page.write('Replace all'), /^Saved/)
+  assert.equal(await page.tab.isVisible('#dropped'), false)
+})
+
+test('a repeated press is dropped, even if the browser does not count it as a double click', async context => {
+  const { page, key } = await open(context, '=k', ['ann'])
+  const session = await page.tab.context().newCDPSession(page.tab)
+  /** Each presses Save. The events carry their own times, so that the speed of the machine does not matter. */
+  async function enter(timestamp, autoRepeat) {
+    await page.button('Save').focus()
+    const event = { type: 'keyDown', key: 'Enter', text: '\r', windowsVirtualKeyCode: 13, timestamp, autoRepeat }
+    await session.send('Input.dispatchKeyEvent', event)
   }
-  await page.until("$('.found fieldset:enabled .outcome')?.textContent.startsWith('Saved')")
-  const common = { context: 'c', namesInBase64: true }
-  assert.deepEqual(sent, [
-    { ...common, setBase64: { '/w==': btoa('a\r') } },
-    { ...common, remove: ['/w=='] },
-  ])
+  async function tap(timestamp) {
+    const { x, y } = await page.button('Save').boundingBox()
+    const event = { x: x + 9, y: y + 9, button: 'left', clickCount: 1, timestamp }
+    await session.send('Input.dispatchMouseEvent', { type: 'mousePressed', ...event })
+    await session.send('Input.dispatchMouseEvent', { type: 'mouseReleased', ...event })
+  }
+  // The message about a write moves the button, so it is there from the start.
+  await page.write('Save')
+  await page.button('Save').scrollIntoViewIfNeeded()
+  const start = Date.now() / 1000
+  for (const [press, seconds, isHeld, acts] of [
+    [enter, 1, false, true],
+    [enter, 1.3, false, false],
+    [enter, 1.6, false, false],
+    [enter, 3, true, false],
+    [enter, 4, false, true],
+    [tap, 5, false, true],
+    [tap, 5.3, false, false],
+    [tap, 6, false, true],
+  ]) {
+    const before = key.sent.length
+    await press(start + seconds, isHeld)
+    await page.until("$('.found fieldset:enabled')")
+    assert.equal(key.sent.length - before, +acts, `at ${seconds} s`)
+  }
 })

@@ -99,10 +99,39 @@ describe('freshness', { concurrency: 3 }, () => {
       const page = await open(context, 'healthy', view)
       const reject = { status: 404, json: { error: 'the command was rejected' } }
       await page.tab.route(/admin/, route => (route.request().postData() ? route.fulfill(reject) : route.continue()))
-      await page.submit('.stage', {})
+      await page.submit('.stage', view === 'topology' ? { what: 'zone' } : {})
       await nextPoll(page)
       assert.equal(await page.tab.innerText('.problem'), 'The command was rejected.')
     }
+  })
+
+  test('the removal of a staged node says that it is immediate, and waits for a confirmation', async context => {
+    const page = await open(context, 'joining', 'topology')
+    await page.tab.route(/cluster\/remove/, route => route.fulfill({ json: { staged: [] } }))
+    await page.submit('.stage', { who: 'n4', what: 'remove' })
+    assert.match(await page.tab.innerText('dialog'), /n4 is not in the layout, so it is removed at once/)
+    assert.equal(await page.evaluate('writes'), 0)
+    await page.doubleClick(['Remove now'], "/Removed n4/.test($('.stage + .outcome').textContent)")
+  })
+
+  test('a cancellation that comes too late says so', async context => {
+    const page = await open(context, 'joining', 'topology')
+    const json = { stored: { number: 3 }, explanation: { cancellation: null } }
+    await page.tab.route(/cluster\/cancel/, route => route.fulfill({ json }))
+    await page.click('Cancel the change')
+    await page.click('Cancel the change', 'dialog')
+    await page.until("/layout 3 went ahead/.test($('.now .outcome').textContent)")
+  })
+
+  test('a plan that changes between press and release is not discarded', async context => {
+    const page = await open(context, 'staged', 'topology')
+    const plan = await (await fetch(`${url}/admin/cluster/plan`, { headers: { Referer: page.tab.url() } })).json()
+    await page.button('Discard').hover()
+    await page.tab.mouse.down()
+    await page.tab.route(/cluster\/plan/, route => route.fulfill({ json: { ...plan, copies: 2, revision: '2' } }))
+    await page.until("/2 replicas/.test($('.cost').textContent)")
+    await page.tab.mouse.up()
+    assert.deepEqual(await page.evaluate("[writes, $('#dropped').hidden]"), [0, false])
   })
 
   test('a node that is still leaving is not a finished change', async context => {

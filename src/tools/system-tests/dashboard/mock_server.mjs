@@ -77,6 +77,8 @@ export function cluster({ nodes = 3, zones = 1, load = 700 } = {}) {
     activity: Object.fromEntries(all.map(({ name }, i) => [name, activity(load / nodes, i)])),
     flow: [],
     rates: {},
+    /** Until this time, the history lacks a node. */
+    restartedAt: 0,
     times: { read: [0.4, 1.1, 2.3], write: [1.2, 2.4, 4.8] },
     versions: [version('hello', 1, all)],
     token: null,
@@ -161,6 +163,7 @@ const run = (id, more) => ({
 export const STATES = {
   healthy: () => cluster(),
   idle: () => Object.assign(cluster({ load: 0 }), { times: {} }),
+  restarted: () => Object.assign(cluster(), { restartedAt: Date.now() - 120000 }),
   single: () => cluster({ nodes: 1, load: 40 }),
   down: () => markDown(cluster(), 'n2'),
   unavailable: () => markDown(cluster({ nodes: 5, load: 900 }), 'n2', 'n4'),
@@ -294,7 +297,8 @@ function dataPoint(state, t) {
     error: 0,
     rejected: 0,
   }
-  const wave = 1 + 0.08 * noise(t / EVERY_MS)
+  const missing = t < state.restartedAt ? 1 : 0
+  const wave = (1 + 0.08 * noise(t / EVERY_MS)) * (1 - missing / state.nodes.length)
   const scaled = Object.entries({ ...rates, ...state.rates }).map(([name, rate]) => [name, rate * wave])
   const times = Object.entries(state.times).map(([name, all]) => [name, all.map(time => time * wave)])
   const nodes = Object.entries(state.activity).map(([name, now]) => [
@@ -308,6 +312,7 @@ function dataPoint(state, t) {
     times: Object.fromEntries(times),
     nodes: Object.fromEntries(nodes),
     attempts: Object.fromEntries(attempts),
+    missing,
   }
 }
 
@@ -325,8 +330,9 @@ function health(state) {
   const { nodes, replicas } = layout(state)
   const working = replicas.map(indexes => indexes.filter(i => nodes[i] in state.activity).length)
   const byWorkingReplicas = range(replicas[0].length + 1, count => working.filter(other => other === count).length)
+  const underReplicated = working.filter(count => count < replicas[0].length).length
   const noQuorum = { any: working.filter(count => 2 * count <= replicas[0].length).length }
-  return { partitions: { byWorkingReplicas, noQuorum }, findings: state.findings }
+  return { partitions: { byWorkingReplicas, underReplicated, noQuorum }, findings: state.findings }
 }
 
 function live(state, since) {
@@ -357,10 +363,10 @@ function layout(state) {
 
 function plan(state) {
   const moves = state.staged.some(({ change }) => change === 'join') || !!state.change
-  const load = ({ name, state }) => {
+  const load = ({ name, zone, state }) => {
     const [before, after] = !moves ? [1024, 1024] : state === 'staged' ? [0, 768] : [1024, 768]
     const gains = Math.max(0, after - before)
-    return { name, before, after, gains, estimatedBytes: gains * 9e6, estimatedMs: gains * 140 }
+    return { name, zone, before, after, gains, estimatedBytes: gains * 9e6, estimatedMs: gains * 140 }
   }
   const nodes = state.nodes.filter(({ name }) => !state.leaving.includes(name)).map(load)
   const estimated = { estimatedBytes: moves ? 768 * 9e6 : 0, estimatedMs: moves ? 768 * 140 : 0 }
@@ -374,17 +380,22 @@ function plan(state) {
   }
   const { staged, rejection, leaving, change } = state
   const layouts = { stored: { number: 2 }, pending: change?.to ?? null, canCancel: !!change, revision: '1' }
-  return { ...layouts, staged, rejection, leaving, explanation, nodes, copies: 3, ...estimated }
+  return { ...layouts, staged, rejection, leaving, explanation, nodes, copies: 3, rate: 2 ** 26, ...estimated }
 }
 
 function transfers({ change, nodes }) {
-  const member = ({ name, transfers, transfersLeft }) => ({
+  const member = ({ name, liveness, transfers, transfersLeft, transfersBytes, transfersRate }) => ({
     name,
+    liveness,
+    progress: transfersLeft ? 'write' : 'transfer',
+    bytes: transfersBytes,
+    rate: transfersRate,
+    estimatedLeftMs: transfersLeft * 140,
     transfers,
     left: transfersLeft,
     isWaitedFor: transfersLeft > 0,
   })
-  return { change: change && { ...change, nodes: nodes.map(member) } }
+  return { change: change && { ...change, nodes: nodes.map(member), estimatedLeftMs: 42000 } }
 }
 
 const contents = state => ({
@@ -438,6 +449,7 @@ function respond(state, { pathname, searchParams }) {
     ]
     return { requestsPerSecond: 1000, hotKeys, largestPartition: null, tag: null, unresponsive: [] }
   }
+  if (pathname === '/admin/info') return { name: 'n1' }
   if (pathname === '/admin/layout') return layout(state)
   if (pathname === '/admin/cluster/plan') return plan(state)
   if (pathname === '/admin/cluster/transfers') return transfers(state)

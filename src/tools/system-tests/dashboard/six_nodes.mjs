@@ -55,10 +55,11 @@ export async function kv(method, key, { node = 'n1', body, headers } = {}) {
   return response.json()
 }
 
-/** Starts the cluster. Returns the URLs that lead to the dashboard of n1, and a token that can read no key. */
+/** Starts the cluster. Returns the URLs that lead to the dashboard of n1, and tokens with a single permission. */
 export async function startCluster() {
   await succeed('tls', 'init', 'tls', '127.0.0.1')
-  const metricsToken = (await succeed('token', 'add', 'monitor', '--rights', 'metrics', '--file', 'acl')).trim()
+  const addToken = async right => (await succeed('token', 'add', right, '--rights', right, '--file', 'acl')).trim()
+  const tokens = { metrics: await addToken('metrics'), read: await addToken('read') }
   const settings = {
     join: NAMES.map(name => address(name)).join(','),
     token: TOKEN,
@@ -88,7 +89,7 @@ export async function startCluster() {
     TLS: `https://${address('n1', 1)}/`,
     nginx: `${nginx.origin}/sloop/`,
   }
-  return { urls, metricsToken }
+  return { urls, tokens }
 }
 
 export async function stopNodes(names, signal = 'SIGTERM') {

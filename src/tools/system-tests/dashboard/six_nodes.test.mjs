@@ -37,6 +37,7 @@ async function open(route) {
 async function signIn(page, token) {
   await page.tab.fill('#token', token)
   await page.click('Sign in')
+  await page.until("!$('dialog')")
 }
 
 const show = view => page.evaluate(`location.hash = '${view}'`)
@@ -45,12 +46,7 @@ const addSibling = (key, body) => put(key, body, { 'X-Sloop-Context': 'none' })
 const patch = (key, changes, options) => kv('PATCH', key, { body: JSON.stringify(changes), ...options })
 const stored = async key => (await kv('GET', key)).siblings.map(({ valueBase64 }) => Buffer.from(valueBase64, 'base64'))
 
-/** Clicks a button that writes, and returns the page's message about it. */
-async function write(...button) {
-  await page.click(...button)
-  await page.until("$('.found fieldset:enabled .outcome')?.textContent")
-  return page.tab.textContent('.outcome')
-}
+const write = (...button) => page.write(...button)
 
 /** Each kind of key: its name, the title that it must get, and how to create it. */
 const KINDS = [
@@ -187,23 +183,90 @@ test('an empty box writes nothing, and a rejected edit stays in the box', SLOW, 
   assert.deepEqual((await stored('=editor')).map(String), ['eve'])
 })
 
+test('a field that a client changes meanwhile is replaced only with Overwrite', SLOW, async () => {
+  await redis('hset', 'user', 'name', 'ann', 'city', 'rome')
+  await page.lookUp('=db0/user')
+  assert.doesNotMatch(await page.tab.innerText('.fields'), /Written/)
+  assert.match(await page.tab.innerText('.copies'), /hash of 2 fields\s+name\s+ann/)
+  await page.click('Edit', '.fields tr', 'name')
+  await page.tab.fill('#draft', 'eve')
+  await redis('hset', 'user', 'name', 'bob')
+  assert.match(await write('Set field'), /has changed/)
+  await show('requests')
+  await page.until("!$('#key')")
+  await page.tab.goBack()
+  await page.until("$('.found [aria-busy=false]')")
+  assert.equal(await page.tab.inputValue('#draft'), 'eve')
+  for (const label of ['Set field', 'Remove field']) assert.equal(await page.button(label).isDisabled(), true)
+  await redis('hset', 'user', 'name', 'cat')
+  assert.match(await write('Overwrite'), /has changed/)
+  assert.equal(await redis('hget', 'user', 'name'), 'cat')
+  assert.match(await write('Overwrite'), /^Saved/)
+
+  // A change of another field is no conflict.
+  await page.click('Edit', '.fields tr', 'city')
+  await redis('hset', 'user', 'age', '7')
+  assert.match(await write('Remove field'), /has changed/)
+  assert.match(await write('Remove field'), /^Saved/)
+  assert.deepEqual(await redis('hgetall', 'user'), ['name', 'eve', 'age', '7'])
+})
+
+test('the form of a hash writes what was typed, and rejects what is missing', SLOW, async () => {
+  await redis('hset', 'form', 'größe\n', 'a\r', '', 'no name')
+  await page.lookUp('=db0/form')
+  for (const label of ['Set field', 'Remove field']) assert.match(await write(label), /has no name/)
+  await page.tab.getByLabel('Field').fill('new')
+  assert.match(await write('Remove field'), /no field "new"/)
+  assert.match(await write('Set field'), /box is empty/)
+  await page.tab.fill('#draft', 'value')
+  assert.match(await write('Edit', '.fields tr', 'größe'), /unsaved edits/)
+  assert.match(await write('Set field'), /^Saved/)
+  for (const [text, label] of Object.entries({ größe: 'Set field', 'no name': 'Remove field' })) {
+    await page.click('Edit', '.fields tr', text)
+    assert.match(await write(label), /^Saved/)
+  }
+  assert.deepEqual(await redis('hgetall', 'form'), ['größe\n', 'a\r', 'new', 'value'])
+})
+
 test('a new token sees nothing that the old one has read', SLOW, async () => {
   await page.lookUp('=leader')
   await page.tab.fill('#draft', 'ann and bob')
   await page.click('Token')
-  await signIn(page, cluster.metricsToken)
+  await signIn(page, cluster.tokens.metrics)
   await page.until("/Cannot be read[^]*permission/.test($('.answer')?.innerText)")
   assert.doesNotMatch(await page.evaluate("$('main').textContent + $('#draft').value"), /\bann\b/)
+})
+
+test('Keys needs only the read permission, and a mistyped token replaces nothing', SLOW, async () => {
   await page.click('Token')
+  await signIn(page, cluster.tokens.read)
+  await page.click('Token')
+  await page.submit('.token form', { token: 'mistyped' })
+  await page.until("/Invalid token/.test($('dialog').innerText)")
+  await page.click('Cancel')
+  await page.lookUp('=leader')
+  assert.match(await page.tab.innerText('.found'), /^Revision[^]*Copies on each replica[^]*ann[^]*present/)
+  await show('cluster')
+  await page.click('Use another token', '#absent')
   await signIn(page, TOKEN)
 })
 
+/** Double-clicks a button of Topology, and its twin in the confirmation if one is expected. Returns the outcome. */
+async function command(label, isConfirmed, outcome = '.now .outcome') {
+  await page.evaluate(`$('${outcome}').replaceChildren()`)
+  const before = await page.evaluate('writes')
+  if (isConfirmed) await page.doubleClick([label], "$('dialog[open]')")
+  assert.equal(await page.evaluate('writes'), before)
+  await page.doubleClick([label, isConfirmed ? 'dialog' : 'main'], `/[^…]$/.test($('${outcome}').textContent)`)
+  return page.tab.textContent(outcome)
+}
+
 /** Stages a change with the form, and returns the page's message about it. */
-async function stage(fields) {
-  await page.until("$('#who option')")
-  await page.submit('.stage', fields)
-  await page.until("/^(?!Sending)./.test($('.stage + .outcome').textContent)")
-  return page.tab.textContent('.stage + .outcome')
+async function stage({ who, what, value }) {
+  await page.tab.selectOption('#who', who)
+  await page.tab.selectOption('#what', what)
+  if (value != null) await page.tab.fill('#value', `${value}`)
+  return command('Stage', value == null, '.stage + .outcome')
 }
 
 test('Topology shows the plan, and commits no other', SLOW, async () => {
@@ -218,11 +281,9 @@ test('Topology shows the plan, and commits no other', SLOW, async () => {
 
   await page.click('Commit')
   await succeed('cluster', 'replicas', '4')
-  await page.click('Commit', 'dialog')
-  await page.until("/plan has changed/.test($('.now .outcome').textContent)")
+  await page.doubleClick(['Commit', 'dialog'], "/plan has changed/.test($('.now .outcome').textContent)")
   assert.match(await comparePlan(page), /^staged changes[^]*factor changes from 3 to 4/)
-  await page.click('Discard')
-  await page.until("/Discarded all changes/.test($('.now .outcome').textContent)")
+  assert.match(await command('Discard'), /Discarded all changes/)
   assert.equal(await comparePlan(page), 'No changes are staged.\n')
 })
 
@@ -230,13 +291,10 @@ test('a decommission says that the node must keep running, and can be cancelled'
   await Promise.all(Array.from({ length: 16 }, (_, i) => put(`ballast:${i}`, randomBytes(512 * 1024))))
   await stage({ who: 'n6', what: 'leave' })
   assert.match(await comparePlan(page), /keep n6 running/)
-  await page.click('Commit')
-  await page.click('Commit', 'dialog')
-  await page.until("/Committed/.test($('.now .outcome').textContent)")
+  assert.match(await command('Commit', true), /Committed/)
   assert.match(await comparePlan(page), /in progress[^]*n6 is leaving.*keep it running/)
-  await page.click('Cancel the change')
-  await page.click('Cancel the change', 'dialog')
-  await page.until("$('.now h2').textContent === 'No staged changes'")
+  assert.equal(await page.tab.locator('.transfers tbody tr').count(), 6)
+  assert.match(await command('Cancel the change', true), /The change to layout \d+ is cancelled\.$/)
   assert.equal(await comparePlan(page), 'No changes are staged.\n')
   assert.equal(await page.tab.locator('.plan tbody tr').count(), 6)
 })
@@ -273,12 +331,22 @@ test('both views match the CLI with nodes down and partitions lost', SLOW, async
 
   await lose(names.slice(2))
   assert.match(await comparePlan(page), /all of their keys are lost[^]*Cannot commit yet/)
+  await show('cluster')
+  await page.until(`$('.health h1')?.textContent.startsWith('${names.toSorted().join(', ')} are down')`)
+  assert.match(await page.tab.textContent('.also summary'), /^Also: n\d is down/)
   await show('keys')
   for (const key of keys) assert.equal(await compareKey(page, key), 'Cannot be read')
   assert.match(await page.tab.innerText('.copies'), /did not respond/)
   for (const key of ['siblings', 'billed', 'mixed']) await compareKey(page, key)
 
   await succeed('cluster', 'commit', '--accept-data-loss', '--yes')
+  await show('cluster')
+  await page.until("/Last in sync\\s+–\\s+lost replicas are not restored/.test($('.vitals')?.innerText)")
   await show('topology')
   assert.match(await comparePlan(page), /in progress/)
+
+  const blocker = NAMES.findLast(name => !names.includes(name))
+  await stopNodes([blocker])
+  await page.until(`$('.now > p').textContent.endsWith('It is blocked by ${blocker}.')`, 60000)
+  assert.deepEqual(await page.tab.locator('.transfers td:last-child').allTextContents(), ['–', '–', '–'])
 })

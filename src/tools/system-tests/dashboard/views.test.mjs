@@ -5,7 +5,7 @@ import assert from 'node:assert/strict'
 import { readFileSync } from 'node:fs'
 import { after, describe, test } from 'node:test'
 
-import { FAILURES } from '../../../control/dashboard/queries.js'
+import { FAILURES, WRITE_TIME } from '../../../control/dashboard/queries.js'
 import { launchBrowser, openPage } from './browser.mjs'
 import { METRICS_TOKEN, UNPRIVILEGED_TOKEN, startMockServer, STATES } from './mock_server.mjs'
 
@@ -14,7 +14,7 @@ const LIGHT = { theme: 'light' }
 
 /** States that are checked in views other than the cluster view. */
 const OTHER_VIEWS = [
-  ['healthy', 'requests'],
+  ['restarted', 'requests'],
   ['failing', 'requests', LIGHT],
   ['features', 'requests', PHONE],
   ['healthy', 'keys'],
@@ -122,8 +122,25 @@ test('storage charts show the cost of writes', async () => {
   await page.tab.close()
 })
 
+test('the past is dotted where it lacks a node', async () => {
+  const page = await openPage(browser, `${url}/?state=restarted#requests`)
+  await page.until("$('.charts:not([hidden])')")
+  const start = async path => parseFloat((await page.tab.getAttribute(`.chart ${path}`, 'd')).slice(1))
+  assert.equal(await start('.partial'), 0)
+  assert.ok((await start('.trace')) > 750, 'only the last two of ten minutes are solid')
+  assert.equal(await page.tab.textContent('.chart time'), 'dotted: no data from some nodes')
+  await page.tab.close()
+})
+
+const { panels } = JSON.parse(readFileSync(new URL('../../../../docs/monitoring/grafana.json', import.meta.url)))
+
+test('queries of the write latency include edits', () => {
+  const targets = panels.filter(panel => /^Write latency/.test(panel.title)).flatMap(panel => panel.targets)
+  assert.ok(targets.length > 0)
+  for (const query of [WRITE_TIME, ...targets.map(target => target.expr)]) assert.match(query, /"put\|delete\|edit"/)
+})
+
 test('failure queries exclude rejected requests', () => {
-  const { panels } = JSON.parse(readFileSync(new URL('../../../../docs/monitoring/grafana.json', import.meta.url)))
   const targets = panels.filter(panel => /fail/i.test(panel.title)).flatMap(panel => panel.targets)
   assert.ok(targets.length > 0)
   for (const query of [FAILURES, ...targets.map(target => target.expr)]) {

@@ -12,6 +12,7 @@ use super::capacity::MeanPartitionSize;
 use super::node_stats::{NodeStats, collect_stats};
 use super::topology::transfer_millis;
 use super::{Phase, Result, request, response};
+use crate::api_types;
 use crate::cluster_snapshot::ClusterSnapshot;
 
 pub(super) async fn transfers(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
@@ -62,8 +63,8 @@ fn change_status(
         };
         nodes.push(TransferProgress {
             name: record.name.to_string(),
-            liveness: liveness(record.node).into(),
-            progress: completed.into(),
+            liveness: api_types::liveness(liveness(record.node)),
+            progress: api_types::change_progress(completed),
             is_waited_for: completed < required,
             lacks_space,
             transfers: stats.transfers,
@@ -77,5 +78,5 @@ fn change_status(
     nodes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     let mut waited_for = nodes.iter().filter(|node| node.is_waited_for);
     let estimated_left_ms = waited_for.try_fold(0, |max: u64, node| Some(max.max(node.estimated_left_ms?)));
-    ChangeStatus { change: change.into(), nodes, estimated_left_ms }
+    ChangeStatus { change: api_types::layout_change(change), nodes, estimated_left_ms }
 }

@@ -693,7 +693,7 @@ pub(super) fn read_result(state: &ShardState, key: &Key, versions: &VersionSet, 
         siblings: versions.siblings_and_steps(now, &mut count_steps),
         count_steps,
         fields_expire_at: versions.fields_expire_at(now),
-        context: versions.context_token(state.context_key, key, state.view.version),
+        context: versions.context_token(state.context_key, key),
         quorum,
         replica_names: Vec::new(),
     }
@@ -705,7 +705,7 @@ fn list_versions(state: &ShardState, key: &Key, versions: &VersionSet) -> Versio
     let infos = versions.as_slice().iter().filter(|version| version.removals().is_none()).map(|version| VersionInfo {
         dot: version.dot,
         node: state.view.actor_name(version.dot.actor),
-        field: version.field().cloned(),
+        field: version.field(),
         value: version.client_value(&removals),
         written_at: version.written_at,
         expires_at: version
@@ -715,8 +715,5 @@ fn list_versions(state: &ShardState, key: &Key, versions: &VersionSet) -> Versio
             .or(version.expires_at()),
         operation: version.operation().map(|operation| operation.id.clone()),
     });
-    VersionList {
-        versions: infos.collect(),
-        context: versions.context_token(state.context_key, key, state.view.version),
-    }
+    VersionList { versions: infos.collect(), context: versions.context_token(state.context_key, key) }
 }

@@ -23,7 +23,8 @@ use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Key, LengthError, NodeI
 
 use crate::causality::{Ballot, Register};
 use crate::causality::{
-    CausalHistory, DotRange, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras, VersionSet,
+    CausalHistory, DotRange, Kind, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras,
+    VersionSet,
 };
 use crate::codec::peer::PeerEnvelope;
 use crate::io::SenderState;
@@ -107,7 +108,12 @@ prop_compose! {
         field in field(),
     ) -> VersionExtras {
         let replaced = replaced.into();
-        VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, register: None, field, marker: None }
+        let kind = match field {
+            None => Kind::Plain,
+            Some(field) if field.is_counter => Kind::OldCounter(field.name),
+            Some(field) => Kind::Field(field.name),
+        };
+        VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, kind }
     }
 }
 
@@ -198,7 +204,6 @@ fn write_mode() -> BoxedStrategy<WriteMode> {
         Just(WriteMode::Absent),
         any::<u64>().prop_map(WriteMode::Revision),
         Just(WriteMode::WaitUntilAbsent),
-        Just(WriteMode::RestoredSibling),
         Just(WriteMode::Present),
     ]
     .boxed()
@@ -223,36 +228,21 @@ fn delete() -> BoxedStrategy<Request> {
 }
 
 fn field_change() -> BoxedStrategy<FieldChange> {
-    prop_oneof![
-        value().prop_map(FieldChange::Set),
-        Just(FieldChange::Remove),
-        any::<i64>().prop_map(FieldChange::Add),
-        any::<i64>().prop_map(FieldChange::SetCount),
-    ]
-    .boxed()
+    prop_oneof![value().prop_map(FieldChange::Set), Just(FieldChange::Remove), any::<i64>().prop_map(FieldChange::Add),]
+        .boxed()
 }
 
 fn patch() -> BoxedStrategy<Request> {
     (
         key(),
         vec(("[a-zü]{1,9}".prop_map(Arc::from), field_change()), 0..4),
-        (proptest::sample::select(&[PatchTtl::Key, PatchTtl::Clear, PatchTtl::PerField]), any::<bool>()),
+        (proptest::sample::select(&[PatchTtl::Key, PatchTtl::Clear]), any::<bool>()),
         option::of(operation_id()),
         write_options(),
         option::of(key_copy()),
     )
         .prop_map(|(key, changes, (ttl, is_restore), operation, options, copy)| {
-            Request::Patch(Patch {
-                key,
-                changes,
-                copy,
-                ttl,
-                is_restore,
-                is_lookup: options.retry,
-                seeks_majority: options.strict,
-                operation,
-                options,
-            })
+            Request::Patch(Patch { key, changes, copy, ttl, is_restore, is_lookup: options.retry, operation, options })
         })
         .boxed()
 }

@@ -99,13 +99,16 @@ export const describeError = message =>
 
 // Keys are arbitrary bytes. These functions hold them in binary strings, with one character per byte, as `atob` does.
 
-const UTF8_SEQUENCE = /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[^]/g
+/** Matches everything that may need escaping: a UTF-8 sequence, or a single byte. */
+const UTF8_SEQUENCE = /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[^ -~]|\\/g
 /** Characters that could disguise a key: controls, bidirectional overrides, and blanks other than a space. */
 const INVISIBLE = /(?! )[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]/u
 
 const hex = byte => byte.charCodeAt(0).toString(16).padStart(2, '0')
 const fromHex = digits => String.fromCharCode(parseInt(digits, 16))
-const escapeBytes = binary => binary.replace(/[^]/g, byte => `\\x${hex(byte)}`)
+const ESCAPES = Array.from({ length: 256 }, (_, byte) => `\\x${hex(String.fromCharCode(byte))}`)
+const escapeByte = byte => ESCAPES[byte.charCodeAt(0)]
+const escapeBytes = binary => binary.replace(/[^]/g, escapeByte)
 
 export const toUtf8 = text => Array.from(new TextEncoder().encode(text), byte => String.fromCharCode(byte)).join('')
 export const toHex = key => key.replace(/[^]/g, hex)
@@ -114,7 +117,7 @@ export const percentDecode = path => path.replace(/%([\da-f]{2})/gi, (_, digits)
 
 function escapeCharacter(sequence) {
   if (sequence === '\\') return '\\\\'
-  if (sequence.length === 1) return sequence >= ' ' && sequence <= '~' ? sequence : escapeBytes(sequence)
+  if (sequence.length === 1) return escapeByte(sequence)
   try {
     const character = decodeURIComponent(percentEncode(sequence))
     return INVISIBLE.test(character) ? escapeBytes(sequence) : character

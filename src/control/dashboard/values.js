@@ -10,6 +10,9 @@ const PREVIEW_BYTES = 4096
 /** A UTF-8 sequence at the end, which may be incomplete. */
 const LAST_CHARACTER = /[\xc2-\xf4][\x80-\xbf]{0,3}$/
 
+/** Whole lines of a long text. The browser lays out only the blocks that are in view. */
+const BLOCK = /[^]{1,4096}[^\n]*\n?/g
+
 /** @typedef {{text: string, isEscaped: boolean}} Text */
 
 /**
@@ -19,8 +22,8 @@ const LAST_CHARACTER = /[\xc2-\xf4][\x80-\xbf]{0,3}$/
  */
 export function toText(value) {
   const text = value.replace(/[^\n\t]+/g, escapeText)
-  const plain = text.replaceAll('\\\\', '\\')
-  return toUtf8(plain) === value ? { text: plain, isEscaped: false } : { text, isEscaped: true }
+  const isEscaped = text.replaceAll('\\\\', '').includes('\\x')
+  return { text: isEscaped ? text : text.replaceAll('\\\\', '\\'), isEscaped }
 }
 
 /** @param {Text} text */
@@ -36,7 +39,8 @@ export function valueBox(value, size = value.length, limit = PREVIEW_BYTES) {
   const isTruncated = size > Math.min(limit, value.length)
   const { text, isEscaped } = toText(isTruncated ? value.slice(0, limit).replace(LAST_CHARACTER, '') : value)
   const notes = [bytes(size), isEscaped && 'with bytes as \\xNN', isTruncated && 'truncated']
-  const box = h('div', {}, h('pre', {}, text), h('small', {}, notes.filter(Boolean).join(', ')))
+  const blocks = text.length > 4 * PREVIEW_BYTES ? text.match(BLOCK)?.map(lines => h('span', {}, lines)) : text
+  const box = h('div', {}, h('pre', {}, blocks), h('small', {}, notes.filter(Boolean).join(', ')))
   const expand = () => box.replaceWith(valueBox(value, size, size))
   if (value.length > limit) box.append(h('button', { type: 'button', onclick: expand }, 'Show all'))
   return box

@@ -72,7 +72,7 @@ impl ClientConfig {
         }
         let connection = connection::connect(&self, 0, Vec::new()).await?;
         self.cluster = Some(connection.cluster());
-        self.reach = Reach::of(&self).await;
+        self.reach = Reach::of(&self, connection.peer()).await;
         #[expect(clippy::disallowed_methods, reason = "a first estimate of the cluster time")]
         let writers = Writers::new(ids.prefix, SystemTime::now());
         let lock_waiters = Semaphore::new(connection.max_in_flight() / 2);

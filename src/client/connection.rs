@@ -116,6 +116,7 @@ impl RttSampler {
 /// An open connection and its in-flight requests.
 #[derive(Debug)]
 pub(super) struct Connection {
+    peer: SocketAddr,
     pub remote: Arc<SharedConnectionState>,
     received_at: Instant,
     /// When the node was pinged because it was silent. `None` once it has sent anything.
@@ -184,7 +185,7 @@ pub(super) async fn connect(config: &ClientConfig, start: usize, others: Vec<Str
         attempts.push(async move {
             match attempt.await {
                 Err(error) if !is_fatal(&error) => Err(error),
-                outcome => Ok(outcome),
+                outcome => Ok((socket_address, outcome)),
             }
         });
     }
@@ -237,7 +238,7 @@ async fn connect_to_resolved(
                     Err(io::Error::other("the node now belongs to another cluster: restart this program to use it"))
                 }
                 Err(error) if !is_fatal(&Error::Server(error.clone())) => Err(io::Error::other(error)),
-                outcome => Ok(outcome),
+                outcome => Ok((socket_address, outcome)),
             }
         });
     }
@@ -245,7 +246,8 @@ async fn connect_to_resolved(
         Some(error) => error.downcast().map_or_else(|error| failed(error.to_string()), Error::Server),
         None => Error::disconnected(false),
     });
-    let (stream, welcome, read_buffer, connect_time) = outcome??;
+    let (peer, outcome) = outcome?;
+    let (stream, welcome, read_buffer, connect_time) = outcome?;
     debug!(node = address, name = welcome.node, core = welcome.core.0, "connected");
     let (reader, writer) = stream.into_split();
     let remote = Arc::new(SharedConnectionState {
@@ -259,6 +261,7 @@ async fn connect_to_resolved(
     rtt.record(connect_time, &remote);
     Ok(Connection {
         remote,
+        peer,
         received_at: now,
         pinged_at: None,
         rtt,
@@ -323,6 +326,11 @@ impl Connection {
     /// Returns the ID of the node's cluster.
     pub(super) fn cluster(&self) -> ClusterId {
         self.welcome.cluster
+    }
+
+    /// Returns the address to which the connection was made.
+    pub(super) fn peer(&self) -> SocketAddr {
+        self.peer
     }
 
     /// Returns how many requests the node allows in flight.

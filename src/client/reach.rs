@@ -24,13 +24,14 @@ impl Reach {
         Reach { local_seeds: seeds.iter().all(is_local).then_some(seeds) }
     }
 
-    /// Returns the reach of a configuration. A name that cannot be resolved does not count as a remote seed node.
-    pub(super) async fn of(config: &ClientConfig) -> Reach {
+    /// Returns the reach of a client whose first connection went to `first`. A name that cannot be resolved does not
+    /// count as a remote seed node.
+    pub(super) async fn of(config: &ClientConfig, first: SocketAddr) -> Reach {
         #[cfg(feature = "tls")]
         if config.tls.is_some() {
             return Reach::default();
         }
-        if config.token.as_bytes().is_empty() {
+        if config.token.as_bytes().is_empty() || !is_local(&first) {
             return Reach::default();
         }
         // The first remote address settles it, so that one slow lookup does not delay the client.
@@ -90,7 +91,7 @@ mod tests {
             shard_map: ShardMap { count: 1, salt: 0 },
             is_up: true,
         });
-        Reach::of(&config).await.restrict(&mut nodes);
+        Reach::of(&config, "127.0.0.1:1".parse().unwrap()).await.restrict(&mut nodes);
         nodes.map(|node| !is_unroutable(node.address))
     }
 
@@ -102,6 +103,15 @@ mod tests {
         }
         assert_eq!(dialed("127.0.0.1:9000", "secret", ["127.0.0.1:7600", "127.0.0.1:7610"]).await, [false; 2]);
         assert_eq!(dialed("127.0.0.1:7600", "secret", ["127.0.0.1:7600", private[1]]).await, [true, false]);
+    }
+
+    #[tokio::test]
+    async fn remote_seed_counts_although_its_name_does_not_resolve_again() {
+        // An address without a port fails before any name server is asked.
+        let mut config = ClientConfig::new("127.0.0.1:1");
+        config.nodes = vec!["db".to_owned()];
+        config.set_token("secret").unwrap();
+        assert_eq!(Reach::of(&config, "10.8.0.1:7600".parse().unwrap()).await.local_seeds, None);
     }
 
     #[tokio::test]

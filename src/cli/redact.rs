@@ -1,5 +1,7 @@
 //! Hides secrets in error messages, which often repeat what the user has typed, and end up in logs and bug reports.
 
+use std::ffi::OsString;
+
 use super::token::TOKEN_PREFIX;
 
 const HIDDEN: &str = "***";
@@ -7,41 +9,53 @@ const HIDDEN: &str = "***";
 /// The endings of the names of options, variables and URL parameters whose values are secrets.
 const SECRET_NAMES: [&str; 5] = ["token", "secret", "password", "pass", "auth"];
 
-/// The words that are followed by an address.
-const BEFORE_ADDRESS: [&str; 7] = ["import", "--addr", "--http", "--join", "--listen", "--redis", "--advertise"];
+/// The endings of the names of options and variables whose values are addresses.
+const ADDRESS_NAMES: [&str; 6] = ["addr", "http", "join", "listen", "redis", "advertise"];
 
 /// Number of hexadecimal digits from which a word with [`TOKEN_PREFIX`] counts as a token.
 const MIN_TOKEN_DIGITS: usize = 32;
 
 /// Returns `message` without the secrets in the arguments and settings of this process.
 pub(super) fn redact(message: &str) -> String {
-    let settings = std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"SLOOP_"));
-    let words = std::env::args_os().skip(1).chain(settings.map(|(_, value)| value));
-    let words = words.map(|word| word.into_string().unwrap_or_else(|word| escape_bytes(word.as_encoded_bytes())));
-    redact_words(message, &Vec::from_iter(words))
+    let text = |word: OsString| word.into_string().unwrap_or_else(|word| escape_bytes(word.as_encoded_bytes()));
+    let mut words = Vec::from_iter(std::env::args_os().skip(1).map(text));
+    for (name, value) in std::env::vars_os() {
+        // A setting counts like an option: `SLOOP_HTTP_ADDR=x` like `--HTTP_ADDR=x`.
+        if let Some(name) = text(name).strip_prefix("SLOOP_") {
+            words.push(format!("--{name}={}", text(value)));
+        }
+    }
+    redact_words(message, &words)
 }
 
 fn redact_words(message: &str, words: &[String]) -> String {
     let mut text = message.to_owned();
+    let is_import = words.iter().any(|word| word == "import");
     let mut previous = "";
     for word in words {
-        let (option, value) = match word.split_once('=') {
+        // The value of an option may also follow a stray space or `=`, or share its word.
+        let (option, value) = match word.split_once(['=', ' ', ':']) {
             Some((option, value)) if option.starts_with("--") => (option, value),
+            _ if word == "=" => continue,
             _ => (previous, word.as_str()),
         };
         if option.starts_with('-') && is_secret_name(option) {
             // A secret may be an ordinary word, so it is hidden only where the parsers of arguments repeat it.
-            for (before, after) in [("'", "'"), ("\"", "\""), ("argument: ", ""), ("unknown option ", "")] {
-                hide(&mut text, before, value, after);
+            let (spaced, joined) = (format!("argument: {option} "), format!("argument: {option}:"));
+            for before in ["argument: ", "unknown option ", &spaced, &joined] {
+                hide(&mut text, before, value, "");
+            }
+            for quote in ["'", "\""] {
+                hide(&mut text, quote, value, quote);
             }
         }
-        hide_credentials(&mut text, value, BEFORE_ADDRESS.contains(&option));
+        hide_credentials(&mut text, value, is_import || is_address_name(option));
         for (name, value) in word.split(['?', '&']).filter_map(|pair| pair.split_once('=')) {
             if is_secret_name(name) {
                 hide(&mut text, &format!("{name}="), value, "");
             }
         }
-        previous = word;
+        previous = if value.is_empty() { option } else { word };
     }
     // The rest may come from a file.
     for word in message.split_whitespace() {
@@ -62,6 +76,11 @@ fn redact_words(message: &str, words: &[String]) -> String {
 fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     SECRET_NAMES.iter().any(|ending| name.ends_with(ending))
+}
+
+fn is_address_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    name.starts_with("--") && ADDRESS_NAMES.iter().any(|ending| name.ends_with(ending))
 }
 
 /// Hides the user name and password of a word, if it is an address. A key such as `user:ada@example.com` is not.
@@ -123,6 +142,21 @@ mod tests {
             redacted("--addr redis://:hun: bad", &["--addr", "redis://:hun,ter2@db"]),
             "--addr redis://***: bad"
         );
+    }
+
+    #[test]
+    fn mistyped_secrets_are_hidden() {
+        for (word, words, expected) in [
+            ("hunter2", &["--token=", "hunter2"][..], "***"),
+            ("hunter2", &["--token", "=", "hunter2"], "***"),
+            ("--token hunter2", &["--token hunter2"], "--token ***"),
+            ("--token:hunter2", &["--token:hunter2"], "--token:***"),
+            ("ada:hunter2@db", &["import", "a.csv", "ada:hunter2@db"], "***@db"),
+            ("hunter2@db", &["get", "--HTTP_ADDR=hunter2@db"], "***@db"),
+        ] {
+            let message = format!("Unrecognized argument: {word}");
+            assert_eq!(redacted(&message, words), format!("Unrecognized argument: {expected}"));
+        }
     }
 
     #[test]

@@ -144,7 +144,7 @@ export function ring({ select }) {
   }
 
   function arc(radius, from, to, colour, alpha = 1, width = scene.line) {
-    if (to - from < 0.0005) return
+    if (to - from < 0.0005 || radius <= 0) return
     Object.assign(context, { globalAlpha: alpha, strokeStyle: colours[colour], lineWidth: width })
     context.beginPath()
     context.arc(scene.centre, scene.centre, radius, from, to)

@@ -185,7 +185,7 @@ pub(super) async fn connect(config: &ClientConfig, start: usize, others: Vec<Str
         attempts.push(async move {
             match attempt.await {
                 Err(error) if !is_fatal(&error) => Err(error),
-                outcome => Ok((socket_address, outcome)),
+                outcome => Ok(outcome),
             }
         });
     }

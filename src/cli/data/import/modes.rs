@@ -62,7 +62,7 @@ impl Import {
         let findings = Reader::spawn(&opened.source, Pass::Check, "checking", Findings::at(now))?.finish().await;
         findings
             .and_then(|findings| self.unsupported_error(&findings).map_or(Ok(findings), Err))
-            .map_err(|error| error.with_hint("Nothing was written"))
+            .map_err(|error| CliError { message: format!("{}. Nothing was written", error.message), ..error })
     }
 
     fn unsupported_error(&self, findings: &Findings) -> Option<CliError> {

@@ -23,7 +23,7 @@ fn read(name: &str, text: &str, options: &str) -> Result<(Vec<Fields>, Json), St
     let import = Import::from_args(&["import"], &Vec::from_iter(words)).map_err(|exit| exit.output)?;
     let (mut records, mut findings) = (vec![], Findings::default());
     let source = Records::open(&path, import.record_options()).map_err(|error| error.message)?;
-    let result = source.read(Pass::Check, &mut |item| {
+    let result = source.read(Pass::Copy, &mut |item| {
         if let Some((_, values)) = findings.add(item) {
             records.push(Fields::from_iter(values.iter().map(|saved| {
                 let field = saved.field.as_ref().unwrap();

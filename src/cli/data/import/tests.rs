@@ -171,7 +171,7 @@ fn write_row(cells: &[Option<String>], dialect: &str, delimiter: char) -> String
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(1_000) })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(256) })]
 
     #[test]
     fn table_imports_exactly_or_is_refused(

@@ -8,7 +8,8 @@ import { fromText, toText } from '../values.js'
 /** @typedef {import('./key.js').Contents} Contents */
 /**
  * Edits of `base`. In a hash, `name` is the field as it is typed, and `picked` the one whose Edit button was clicked.
- * @typedef {import('../values.js').Text & {base: Contents, name: string, picked?: string, isTyped?: boolean}} Draft
+ * @typedef {{base: Contents, name: string, picked?: string, isTyped?: boolean, isRemoval?: boolean}} Edits
+ * @typedef {import('../values.js').Text & Edits} Draft
  */
 
 /** Larger values make a text area unresponsive. */
@@ -65,7 +66,7 @@ export function editor(key, send, reject) {
   const save = h('button', { className: 'primary' })
   const remove = button('Remove field', () => write(true))
   const reset = button('Discard edits', discard)
-  const overwrite = button('Overwrite', () => write(false))
+  const overwrite = button('Overwrite', () => write(!!draft?.isRemoval))
   const buttons = h('div', { className: 'buttons' }, save, remove, reset, overwrite)
   const events = { oninput: remember, onsubmit: submit }
   const form = h('form', { className: 'merge', hidden: true, ...events }, label, name, box, hint, conflict, buttons)
@@ -74,7 +75,7 @@ export function editor(key, send, reject) {
 
   function remember() {
     if (!draft) return
-    draft = { ...draft, name: name.value, text: box.value, isTyped: true }
+    draft = { ...draft, name: name.value, text: box.value, isTyped: true, isRemoval: false }
     drafts.set(key, draft)
     drawButtons()
   }
@@ -106,6 +107,7 @@ export function editor(key, send, reject) {
   /** @param {boolean} isRemoval */
   function write(isRemoval) {
     if (!shown || !draft) return
+    draft.isRemoval = isRemoval
     const { context } = shown
     const old = replaced(shown, draft.name)
     const field = btoa(parseKey(draft.name))
@@ -134,6 +136,7 @@ export function editor(key, send, reject) {
         ? ['Replace all', 'Or replace these siblings with a merged value:']
         : ['Save', 'Change this value:']
     setText(save, action)
+    setText(overwrite, draft.isRemoval ? 'Remove anyway' : 'Overwrite')
     setText(label, canSave ? text : 'Your edits, which cannot be saved now:')
     name.hidden = remove.hidden = !isField
     box.ariaLabel = isField ? 'Value' : null

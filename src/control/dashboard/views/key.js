@@ -97,7 +97,7 @@ export function keyPanel(request, key) {
   const stored = h('section', { className: 'copies' })
   /** @param {string} message */
   const reject = message => outcome.replaceChildren(problem(message))
-  const form = editor(key, send, reject)
+  const form = editor(key, (method, body) => send(method, body, true), reject)
   const root = h('fieldset', {}, result, outcome, form.elements, stored)
 
   /** @param {Contents} contents */
@@ -138,13 +138,14 @@ export function keyPanel(request, key) {
   /**
    * @param {string} method
    * @param {object} body
+   * @param {boolean} isDraft whether this stores what the form holds
    */
-  async function send(method, body) {
+  async function send(method, body, isDraft = false) {
     root.disabled = true
     outcome.replaceChildren('Writing …')
     try {
       await request(`/admin/contents${query}`, { method, body: JSON.stringify(body) })
-      form.onSaved()
+      if (isDraft) form.onSaved()
       outcome.replaceChildren(`Saved at ${clock(Date.now())}.`)
     } catch (error) {
       reject(/** @type {Error} */ (error).message)

@@ -209,6 +209,12 @@ test('a field that a client changes meanwhile is replaced only with Overwrite', 
   assert.match(await write('Remove field'), /has changed/)
   assert.match(await write('Remove field'), /^Saved/)
   assert.deepEqual(await redis('hgetall', 'user'), ['name', 'eve', 'age', '7'])
+
+  await page.click('Edit', '.fields tr', 'age')
+  await redis('hset', 'user', 'age', '8')
+  assert.match(await write('Remove field'), /has changed/)
+  assert.match(await write('Remove anyway'), /^Saved/)
+  assert.deepEqual(await redis('hgetall', 'user'), ['name', 'eve'])
 })
 
 test('the form of a hash writes what was typed, and rejects what is missing', SLOW, async () => {

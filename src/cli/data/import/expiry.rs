@@ -80,6 +80,10 @@ pub(super) fn proven_order(text: &str) -> Option<DateOrder> {
 fn parse_time(text: &str, order: Option<DateOrder>) -> Result<Option<WallTime>, &'static str> {
     let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, "0"));
     match (number(whole), millis(fraction)) {
+        // As Unix times, these would be centuries away, and mean never.
+        (Some(_), Some(_)) if [12, 14].contains(&whole.len()) && whole.starts_with("20") => {
+            Err("may be a date and time without separators: write it like 2027-03-04 15:30")
+        }
         (Some(time @ MIN_MILLIS..), Some(_)) if time < 1_000 * MIN_MILLIS => Ok(Some(WallTime(time))),
         (Some(MIN_MILLIS..), Some(_)) => Err("is too large for Unix seconds or milliseconds"),
         (Some(seconds @ MIN_SECONDS..), Some(millis)) => Ok(Some(WallTime(1_000 * seconds + millis))),

@@ -107,7 +107,12 @@ impl Header {
             && above.width() > 1
             && key_cells.all(|(_, cell)| has_digit(cell) && !cell.contains(' '));
         let is_only_column = above.missing(key).is_none() && (!is_last || self.names.contains(&above.names[0]));
-        (is_as_wide && !is_set_apart) || is_record || is_only_column
+        let is_next_record = |next: &Header| {
+            (next.line, next.syntax.delimiter, next.width()) == (above.line + 1, above.syntax.delimiter, above.width())
+                && next.named().next().is_some_and(|cell| has_digit(cell) && !cell.contains(' '))
+        };
+        let starts_table = above.width() > 1 && all.iter().any(is_next_record);
+        (is_as_wide && !is_set_apart) || is_record || is_only_column || starts_table
     }
 
     pub(super) fn named(&self) -> impl Iterator<Item = &str> + Clone {

@@ -186,6 +186,12 @@ impl Import {
             print_stderr("sloop: note: this is one shard of a Redis Cluster: repeat the command for each primary");
         }
         let missing_commands = session.missing_commands().map_err(|error| server.error(&error))?;
+        if session.has_run_scripts().map_err(|error| server.error(&error))? {
+            print_stderr(
+                "sloop: warning: the source has run Lua scripts, which an import cannot check. In sloop, a script uses \
+                 one key and only some libraries (docs/redis.md), so try yours before the switch",
+            );
+        }
         if !missing_commands.is_empty() {
             let names = Vec::from_iter(missing_commands.iter().map(|(name, calls)| format!("{name} ({calls} calls)")));
             print_stderr(&format!(

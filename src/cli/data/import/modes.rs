@@ -183,7 +183,8 @@ impl Import {
             return CommandOutput::json(&merge_json(counts, details));
         }
         let counts = Vec::from_iter(counts.iter().map(|(name, count)| format!("{count} {name}")));
-        let mut output = CommandOutput::from(format!("{keys} keys {outcome}: {}\n", counts.join(", ")));
+        let total = if outcome == "read" { keys + unsupported } else { *keys };
+        let mut output = CommandOutput::from(format!("{total} keys {outcome}: {}\n", counts.join(", ")));
         if !skipped.is_empty() {
             let counts = Vec::from_iter(skipped.iter().map(|(skip, count)| format!("{count} {}", skip.describe())));
             output.line(&format!("skipped: {}", counts.join(", ")));

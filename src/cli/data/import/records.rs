@@ -2,7 +2,7 @@
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use serde::de::IgnoredAny;
@@ -72,7 +72,7 @@ impl Records {
         let RecordOptions { expires_from, counters, .. } = &self.options;
         let expiry = expires_from.iter().map(|name| ("--expires-from", name));
         let mut unseen = Vec::from_iter(expiry.chain(counters.iter().map(|name| ("--counter", name))));
-        let (mut keys, mut first_names) = (KeySet::default(), None);
+        let (mut keys, mut first_names, mut expiry_name) = (KeySet::default(), None, None);
         self.for_each(&mut |place, record| {
             let attributes = match record {
                 Ok(attributes) => attributes,
@@ -95,6 +95,7 @@ impl Records {
                 Format::DynamoDb if *option == "--expires-from" => !names(&attributes).any(|name| name == *wanted),
                 _ => find(names(&attributes), wanted) == Ok(None),
             });
+            self.check_expiry_name(&attributes, &mut expiry_name).map_err(|reason| place.error(reason))?;
             let expiry = self.expiry(&attributes).map_err(|reason| place.error(reason))?;
             let fields = self.fields(attributes).map_err(|reason| place.error(reason))?;
             let item = Key::new(&name).map_err(|error| error.to_string()).and_then(|key| {
@@ -187,6 +188,22 @@ impl Records {
                 "sloop: note: an add cannot change {names}, unless --counter imports them as counters"
             ));
         }
+    }
+
+    /// Fails if `--expires-from` means another attribute in this record of JSON than in the `first` that had one.
+    fn check_expiry_name(&self, attributes: &Attributes, first: &mut Option<Arc<str>>) -> Result<(), String> {
+        if let (Format::JsonLines, Some(wanted)) = (&self.format, &self.options.expires_from)
+            && let Some(index) = find(names(attributes), wanted)?
+        {
+            let name = &attributes[index].name;
+            let first = first.get_or_insert_with(|| Arc::clone(name));
+            if first != name {
+                return Err(format!(
+                    "--expires-from could mean {name:?}, or {first:?} of an earlier record: rename one"
+                ));
+            }
+        }
+        Ok(())
     }
 
     fn expiry(&self, attributes: &Attributes) -> Result<Expiry, String> {

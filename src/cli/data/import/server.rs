@@ -265,6 +265,11 @@ impl Session {
         Ok(missing.map(|(name, calls)| (name.replace('|', " ").to_uppercase(), calls)).collect())
     }
 
+    /// Returns whether the server has run a script since its statistics were reset.
+    pub(super) fn has_run_scripts(&mut self) -> RedisResult<bool> {
+        Ok(self.current_info("commandstats")?.fields().any(|(name, _)| name.starts_with("cmdstat_eval")))
+    }
+
     /// Sends commands together, and returns their replies, of which some may be errors.
     pub(super) fn run(&mut self, pipeline: &Pipeline) -> RedisResult<vec::IntoIter<Value>> {
         if pipeline.len > 0 {

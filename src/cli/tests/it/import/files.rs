@@ -87,6 +87,18 @@ fn json_as_people_save_it_imports_like_clean_lines() {
 }
 
 #[test]
+fn expiry_with_two_readings_is_rejected() {
+    let target = Target::start();
+    for (name, text, cause) in [
+        ("a.jsonl", "{\"id\":1,\"E\":1700000000}\n{\"id\":2,\"e\":1900000000}\n", "could mean"),
+        ("a.csv", "id,e\n1,203003041200\n", "without separators"),
+        ("a.csv", "id,e\n1,20300304120000\n", "without separators"),
+    ] {
+        target.assert_rejected(&target.file(name, text), "--key k:{id} --expires-from e", &[cause]);
+    }
+}
+
+#[test]
 fn cells_and_names_keep_their_text() {
     let target = Target::start();
     let file = target.file("a.csv", "Item No,Note,6\"\r\n 7 , two ,\"a\r\nb\"\r\n");
@@ -98,7 +110,7 @@ fn cells_and_names_keep_their_text() {
 #[test]
 fn malformed_file_is_rejected_with_line_and_cause() {
     let target = Target::start();
-    let cases: [(&str, &[u8], &[&str]); 41] = [
+    let cases: [(&str, &[u8], &[&str]); 42] = [
         ("a.csv", b"id,v\r\n\r\n1,\"a\r\nb\"\r\n2,c\r\n1,d\r\n", &["a.csv, line 6: the key \"k:1\"", "a.csv, line 3"]),
         ("a.csv", b"Prices\nsku;price\n1;2\n", &["line 2", "\"id\"", "\"sku\", \"price\""]),
         ("a.csv", b"id,v\r1,a\r,b\r", &["line 3", "\"id\" is empty"]),
@@ -118,6 +130,7 @@ fn malformed_file_is_rejected_with_line_and_cause() {
         ("a.csv", b"id,v\n,Bolt\n2,Nut\n", &["line 2", "\"id\" is empty"]),
         ("a.csv", b"id,v\n,5\n2,6\n", &["line 2", "\"id\" is empty"]),
         ("a.csv", b"no,kind\n1,ID\n2,passport\n", &["line 2", "line 1, which has \"no\", \"kind\""]),
+        ("a.csv", b"sku,v\n1,a\n2,b\n\nid,v,w\n4,d,30\n", &["line 5", "may start in line 1"]),
         ("a.csv", b"| id | v |\n|----|---|\n| 1  | a |\n", &["line 2", "save it as CSV"]),
         ("a.csv", b" id | v \n----+---\n  1 | a\n(1 row)\n", &["line 2", "psql --csv"]),
         ("a.csv", b"id,v\n1,a\n(2 rows)\n", &["line 3", "1 cells"]),

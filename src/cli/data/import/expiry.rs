@@ -41,6 +41,7 @@ const SHORT_YEAR: &str = "has no year of four digits: add --dates day-first, --d
 
 /// How to read a date such as 03/04/2027 or 28.03.15.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::enum_variant_names, reason = "they are the values of --dates")]
 pub(super) enum DateOrder {
     DayFirst,
     MonthFirst,

@@ -18,17 +18,22 @@ use crate::rng::SimRng;
 /// The prefix of the keys of Redis database 0.
 pub(crate) const KEY_PREFIX: &str = "=db0/";
 
-/// Runs the command in its arguments.
-const CALL: &str = "return redis.call(unpack(ARGV))";
+/// Runs the command in its arguments. Sums use all 64 bits, which a number in Lua lacks, so scripts return them as the
+/// text of a status reply.
+const CALL: &str = "local reply = redis.call(unpack(ARGV)) \
+                    if ARGV[1] == 'INCRBY' then return {ok = redis.call('GET', KEYS[1])} end \
+                    if ARGV[1] == 'HINCRBY' then return {ok = redis.call('HGET', KEYS[1], ARGV[3])} end \
+                    return reply";
 
 /// Runs the command in its arguments and then fails, which must undo the command.
 const CALL_AND_FAIL: &str = "redis.call(unpack(ARGV)) error('failed')";
 
 /// Adds to a number, and sets a TTL if that creates the key, as a rate limiter does.
 const ADD_WITH_TTL: &str = "local is_new = redis.call('EXISTS', KEYS[1]) == 0 \
-                            local sum = redis.call('INCRBY', KEYS[1], ARGV[1]) \
+                            redis.call('INCRBY', KEYS[1], ARGV[1]) \
+                            local sum = redis.call('GET', KEYS[1]) \
                             if is_new then redis.call('PEXPIRE', KEYS[1], ARGV[2]) end \
-                            return sum";
+                            return {ok = sum}";
 
 /// The tenant that has always used up its share of CPU time.
 const THROTTLED_TENANT: u64 = 1;
@@ -193,7 +198,7 @@ pub(crate) fn equivalent_outcome(result: &EditResult) -> Outcome {
     if text.starts_with('-') && !result.applied {
         return Err(EditError::NotAnInteger.into());
     }
-    if let Some(sum) = text.strip_prefix(':') {
+    if let Some(sum) = text.strip_prefix([':', '+']) {
         result.sum = sum.trim_end().parse().expect("an integer reply");
     } else if text != "$-1\r\n" {
         result.previous = Some(Value::new(last_line(&text).to_owned()).expect("a part of a value"));

@@ -97,7 +97,7 @@ export function keyPanel(request, key) {
   const stored = h('section', { className: 'copies' })
   /** @param {string} message */
   const reject = message => outcome.replaceChildren(problem(message))
-  const form = editor(key, (method, body) => send(method, body, true), reject)
+  const form = editor(key, send, reject)
   const root = h('fieldset', {}, result, outcome, form.elements, stored)
 
   /** @param {Contents} contents */
@@ -138,14 +138,13 @@ export function keyPanel(request, key) {
   /**
    * @param {string} method
    * @param {object} body
-   * @param {boolean} isDraft whether this stores what the form holds
    */
-  async function send(method, body, isDraft = false) {
+  async function send(method, body) {
     root.disabled = true
     outcome.replaceChildren('Writing …')
     try {
       await request(`/admin/contents${query}`, { method, body: JSON.stringify(body) })
-      if (isDraft) form.onSaved()
+      form.onSaved()
       outcome.replaceChildren(`Saved at ${clock(Date.now())}.`)
     } catch (error) {
       reject(/** @type {Error} */ (error).message)

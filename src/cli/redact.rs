@@ -49,6 +49,14 @@ fn redact_words(message: &str, words: &[String]) -> String {
                 hide(&mut text, quote, value, quote);
             }
         }
+        if let Some((name, value)) = split_attached_value(word) {
+            // The parser repeats only the part before a `=`.
+            for value in [value, value.split('=').next().unwrap_or_default()] {
+                for before in ["argument: ", "option "] {
+                    hide(&mut text, &format!("{before}{name}"), value, "");
+                }
+            }
+        }
         hide_credentials(&mut text, value, is_import || is_address_name(option));
         for (name, value) in word.split(['?', '&']).filter_map(|pair| pair.split_once('=')) {
             if is_secret_name(name) {
@@ -71,6 +79,15 @@ fn redact_words(message: &str, words: &[String]) -> String {
         }
     }
     text
+}
+
+/// Splits a word such as `-aSECRET` or `--tokenSECRET`, as other programs take a password or a typo produces it.
+fn split_attached_value(word: &str) -> Option<(&str, &str)> {
+    let len = match word.strip_prefix("--") {
+        Some(rest) => "--".len() + SECRET_NAMES.iter().find(|name| rest.starts_with(*name))?.len(),
+        None => word.strip_prefix('-')?.starts_with(char::is_alphabetic).then_some("-a".len())?,
+    };
+    word.split_at_checked(len).filter(|(_, value)| !value.starts_with(['-', '=', ' ', ':']))
 }
 
 fn is_secret_name(name: &str) -> bool {
@@ -151,6 +168,10 @@ mod tests {
             ("hunter2", &["--token", "=", "hunter2"], "***"),
             ("--token hunter2", &["--token hunter2"], "--token ***"),
             ("--token:hunter2", &["--token:hunter2"], "--token:***"),
+            ("--tokenhunter2", &["--tokenhunter2"], "--token***"),
+            ("--tokenhunter", &["--tokenhunter=="], "--token***"),
+            ("-ahunter2", &["-ahunter2"], "-a***"),
+            ("--token-fiel", &["--token-fiel"], "--token-fiel"),
             ("ada:hunter2@db", &["import", "a.csv", "ada:hunter2@db"], "***@db"),
             ("hunter2@db", &["get", "--HTTP_ADDR=hunter2@db"], "***@db"),
         ] {

@@ -32,7 +32,14 @@ impl fmt::Debug for Token {
 
 /// Reads a secret from a file. The error says what is wrong with the file or its content.
 pub(super) fn read_secret(path: &str) -> Result<Token, String> {
-    let text = read_text(Path::new(path), MAX_TOKEN_FILE_BYTES).map_err(|error| format!("{path}: {error}"))?;
+    let file = Path::new(path);
+    // A secret in hexadecimal has no slash, and one in Base64 has capitals.
+    let is_path = path.contains('/') && !path.contains(char::is_uppercase);
+    let has_directory = file.parent().is_some_and(|dir| dir.parent().is_some() && dir.exists());
+    if !is_path && !has_directory && !file.exists() {
+        return Err("no file has this name, which is not shown because it may be the secret itself".to_owned());
+    }
+    let text = read_text(file, MAX_TOKEN_FILE_BYTES).map_err(|error| format!("{path}: {error}"))?;
     parse_secret(&text).map_err(|reason| format!("{path}: {reason}"))
 }
 

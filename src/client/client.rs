@@ -144,7 +144,7 @@ impl Client {
         // A standalone node may not know its externally visible address, for example behind port forwarding.
         let connected = if nodes.len() == 1 {
             Ok(self.clone())
-        } else if self.shared.config.reach.allows(node, nodes) {
+        } else if self.shared.config.reach.allows(node) {
             self.connect_to_node(node).await
         } else {
             self.connect_through_seed(node).await

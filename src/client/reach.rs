@@ -48,20 +48,15 @@ impl Reach {
         }
     }
 
-    /// Returns whether the client may dial one of the `nodes` of a ring at its address. With only local seed nodes, it
-    /// dials local addresses at most, and those only if a node advertises a seed's, which shows that it is no tunnel.
-    pub(super) fn allows(&self, node: &RingNode, nodes: &[RingNode]) -> bool {
-        let Some(seeds) = &self.local_seeds else { return true };
-        is_local(&node.address) && nodes.iter().any(|node| seeds.contains(&node.address))
+    /// Returns whether the client may dial a node at the address that it advertises.
+    pub(super) fn allows(&self, node: &RingNode) -> bool {
+        self.local_seeds.as_ref().is_none_or(|seeds| seeds.contains(&node.address))
     }
 
     /// Replaces the addresses that the client may not dial by [unroutable](crate::ring::is_unroutable) ones.
     pub fn restrict(&self, nodes: &mut [RingNode]) {
-        let allowed = Vec::from_iter(nodes.iter().map(|node| self.allows(node, nodes)));
-        for (node, is_allowed) in nodes.iter_mut().zip(allowed) {
-            if !is_allowed {
-                node.address = (Ipv4Addr::UNSPECIFIED, 0).into();
-            }
+        for node in nodes.iter_mut().filter(|node| !self.allows(node)) {
+            node.address = (Ipv4Addr::UNSPECIFIED, 0).into();
         }
     }
 }
@@ -103,6 +98,7 @@ mod tests {
         }
         assert_eq!(dialed("127.0.0.1:9000", "secret", ["127.0.0.1:7600", "127.0.0.1:7610"]).await, [false; 2]);
         assert_eq!(dialed("127.0.0.1:7600", "secret", ["127.0.0.1:7600", private[1]]).await, [true, false]);
+        assert_eq!(dialed("localhost:7600", "secret", ["127.0.0.1:7600", "127.0.0.1:7610"]).await, [true, false]);
     }
 
     #[tokio::test]
@@ -119,6 +115,6 @@ mod tests {
         let private = ["10.8.0.1:7600", "10.8.0.2:7600"];
         assert_eq!(dialed("127.0.0.1:9000", "", private).await, [true; 2]);
         assert_eq!(dialed("127.0.0.1:9000,10.8.0.1:7600", "secret", private).await, [true; 2]);
-        assert_eq!(dialed("localhost:7600", "secret", ["127.0.0.1:7600", "127.0.0.1:7610"]).await, [true; 2]);
+        assert_eq!(dialed("localhost:7600", "", ["127.0.0.1:7600", "127.0.0.1:7610"]).await, [true; 2]);
     }
 }

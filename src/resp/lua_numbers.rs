@@ -1,12 +1,13 @@
 //! Converts text to numbers as the scripts of Redis do.
 
-use mlua::{Lua, Value};
+use mlua::{Lua, MultiValue, Value};
 
 use crate::error::Error;
 
 /// Implements `tonumber`.
-pub(crate) fn to_number(lua: &Lua, (value, base): (Value, Value)) -> mlua::Result<Option<f64>> {
+pub(crate) fn to_number(lua: &Lua, mut args: MultiValue) -> mlua::Result<Option<f64>> {
     let bad_argument = || mlua::Error::external(Error::new("ERR bad argument to 'tonumber'"));
+    let (value, base) = (args.pop_front().ok_or_else(bad_argument)?, args.pop_front().unwrap_or_default());
     let base = if base.is_nil() { Some(10) } else { coerce(lua, base)?.map(|base| base as u32) };
     match base {
         Some(10) => coerce(lua, value),

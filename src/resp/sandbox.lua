@@ -425,8 +425,8 @@ function base.select(index, ...) return select(index == "#" and index or as_inte
 -- The current run numbers its tables and functions, so that it reveals no addresses.
 local object_numbers, object_count
 
-function base.tostring(value)
-  local kind = type(value)
+function base.tostring(...)
+  local kind, value = type(...), ...
   if kind ~= "table" and kind ~= "function" then return kind == "number" and as_string(value) or tostring(value) end
   object_numbers = object_numbers or {}
   if not object_numbers[value] then

@@ -364,6 +364,10 @@ fn token_file_is_read_but_never_printed() {
     assert!(!format!("{:?}", config.effective_settings().collect::<Vec<_>>()).contains("sesame"));
     assert!(error_message("token = 'a'\ntoken_file = 'b'").contains("keep one"));
     assert!(error_message("token_file = '/nowhere/token'").contains("/nowhere/token: No such file"));
+    for secret in ["hunter2", "/Hunter2", "a/Hunter2"] {
+        let error = error_message(&format!("token_file = '{secret}'"));
+        assert!(error.contains("may be the secret itself") && !error.contains("unter2"), "{error}");
+    }
     assert!(error_message("token = 'two words'").contains("visible ASCII"));
 }
 

@@ -10,6 +10,9 @@ const MIN_SECONDS: u64 = 946_684_800;
 /// From here on, a number counts milliseconds. As seconds, it would be after the year 9999.
 const MIN_MILLIS: u64 = 1_000_000_000_000;
 
+/// From 11 days on, a duration in milliseconds is as large as Unix seconds. Unlike them, it is nearly always whole days.
+const DAY_MILLIS: u64 = 86_400_000;
+
 /// How databases and people say that there is no expiry.
 const NEVER: [&str; 5] = ["", "never", "infinity", "null", "\\N"];
 
@@ -35,17 +38,20 @@ const WEEKDAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "frid
 const NOT_A_TIME: &str = "is not a time: use Unix seconds, a date such as 2027-03-04 or 2027-03-04 15:30+01:00, or \
                           nothing for a key that never expires";
 
-pub(super) const AMBIGUOUS: &str = "may begin with the day or the month: add --dates day-first or --dates month-first";
+const AMBIGUOUS: &str = "may begin with the day or the month: add --dates day-first or --dates month-first";
+
+const WHOLE_DAYS: &str = "may be a duration in milliseconds: format the column as dates, or add --dates unix if it has \
+                          Unix seconds";
 
 const SHORT_YEAR: &str = "has no year of four digits: add --dates day-first, --dates month-first or --dates year-first";
 
-/// How to read a date such as 03/04/2027 or 28.03.15.
+/// How to read a date such as 03/04/2027, 28.03.15 or 1814400000.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::enum_variant_names, reason = "they are the values of --dates")]
 pub(super) enum DateOrder {
     DayFirst,
     MonthFirst,
     YearFirst,
+    Unix,
 }
 
 impl DateOrder {
@@ -54,14 +60,15 @@ impl DateOrder {
             "day-first" => Ok(DateOrder::DayFirst),
             "month-first" => Ok(DateOrder::MonthFirst),
             "year-first" => Ok(DateOrder::YearFirst),
-            _ => Err("choose day-first, month-first or year-first".to_owned()),
+            "unix" => Ok(DateOrder::Unix),
+            _ => Err("choose day-first, month-first, year-first or unix".to_owned()),
         }
     }
 }
 
 /// Parses a time, which is in UTC unless it has an offset. Returns `None` for a key that never expires. The error
 /// completes a sentence that starts with the text.
-pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<Option<WallTime>, &'static str> {
+fn parse(text: &str, order: Option<DateOrder>) -> Result<Option<WallTime>, &'static str> {
     let is_all_nines = text.len() >= "9999999999".len() && text.bytes().all(|byte| byte == b'9');
     if is_all_nines || NEVER.iter().any(|never| text.eq_ignore_ascii_case(never)) {
         return Ok(None);
@@ -69,8 +76,28 @@ pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<Option<WallT
     parse_time(text, order)
 }
 
+/// Parses a time like [`parse`]. If it has two readings, `proven` returns the orders that other records prove.
+pub(super) fn parse_among<'a>(
+    text: &str,
+    order: Option<DateOrder>,
+    proven: impl Fn() -> &'a [DateOrder],
+) -> Result<Option<WallTime>, &'static str> {
+    let only = |order, contradiction| proven().contains(&order) && !proven().contains(&contradiction);
+    let order = match parse(text, order) {
+        Err(WHOLE_DAYS) if proven().contains(&DateOrder::Unix) => DateOrder::Unix,
+        Err(AMBIGUOUS) if only(DateOrder::DayFirst, DateOrder::MonthFirst) => DateOrder::DayFirst,
+        Err(AMBIGUOUS) if only(DateOrder::MonthFirst, DateOrder::DayFirst) => DateOrder::MonthFirst,
+        parsed => return parsed,
+    };
+    parse(text, Some(order))
+}
+
 /// Returns the order that a date such as 14/03/2027 proves. Dates with dots follow a convention of their own.
 pub(super) fn proven_order(text: &str) -> Option<DateOrder> {
+    // Whole hours may be another duration.
+    if text.parse().is_ok_and(|n: f64| (MIN_SECONDS..MIN_MILLIS).contains(&(n as u64)) && n % 3_600_000.0 != 0.0) {
+        return parse(text, None).is_ok_and(|time| time.is_some()).then_some(DateOrder::Unix);
+    }
     match [None, Some(DateOrder::DayFirst), Some(DateOrder::MonthFirst)].map(|order| parse(text, order).is_ok()) {
         [true, true, false] if !text.contains('.') => Some(DateOrder::DayFirst),
         [true, false, true] => Some(DateOrder::MonthFirst),
@@ -87,6 +114,9 @@ fn parse_time(text: &str, order: Option<DateOrder>) -> Result<Option<WallTime>, 
         }
         (Some(time @ MIN_MILLIS..), Some(_)) if time < 1_000 * MIN_MILLIS => Ok(Some(WallTime(time))),
         (Some(MIN_MILLIS..), Some(_)) => Err("is too large for Unix seconds or milliseconds"),
+        (Some(n @ MIN_SECONDS..), Some(0)) if n.is_multiple_of(DAY_MILLIS) && order != Some(DateOrder::Unix) => {
+            Err(WHOLE_DAYS)
+        }
         (Some(seconds @ MIN_SECONDS..), Some(millis)) => Ok(Some(WallTime(1_000 * seconds + millis))),
         (Some(_), Some(_)) if text.len() != "20270304".len() || whole != text => {
             Err("is too small for Unix seconds, so it may be a duration or a spreadsheet's day number: format the \
@@ -187,8 +217,8 @@ fn calendar_date(words: &[&str], has_dots: bool, order: Option<DateOrder>) -> Re
         // A year of two digits may be first or last, so only the user can tell.
         [first, second, last] if digits(last).is_ok() => match order {
             Some(DateOrder::YearFirst) => calendar_date(&[&long_year(first)?, second, last], has_dots, order),
+            Some(DateOrder::Unix) | None => Err(SHORT_YEAR),
             Some(_) => calendar_date(&[first, second, &long_year(last)?], has_dots, order),
-            None => Err(SHORT_YEAR),
         },
         _ => Err(NOT_A_TIME),
     }

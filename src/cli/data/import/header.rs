@@ -103,9 +103,13 @@ impl Header {
         // A title with a comma has a space after it.
         let is_as_wide = above.width() >= self.width() && (self.syntax.is_padded || !above.syntax.is_padded);
         let mut key_cells = self.names.iter().zip(&above.names).filter(|(name, _)| key.uses(name));
-        let is_record = above.names.len() == self.names.len()
-            && above.width() > 1
-            && key_cells.all(|(_, cell)| has_digit(cell) && !cell.contains(' '));
+        // Labels end with a colon, and an empty row follows a block of titles.
+        let touches_header = all.iter().any(|other| other.line + 1 == self.line);
+        let may_be_key = |cell: &str| {
+            (has_digit(cell) && !cell.contains(' ')) || (touches_header && !cell.is_empty() && !cell.ends_with(':'))
+        };
+        let is_record =
+            above.names.len() == self.names.len() && above.width() > 1 && key_cells.all(|(_, cell)| may_be_key(cell));
         let is_only_column = above.missing(key).is_none() && (!is_last || self.names.contains(&above.names[0]));
         let is_next_record = |next: &Header| {
             (next.line, next.syntax.delimiter, next.width()) == (above.line + 1, above.syntax.delimiter, above.width())

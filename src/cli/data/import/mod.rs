@@ -58,7 +58,7 @@ pub(crate) struct Import {
     /// attribute or column with the expiry, as a Unix time or a date (default zone: UTC)
     #[argh(option)]
     expires_from: Option<String>,
-    /// how to read a date such as 03/04/2027 or 28.03.15: day-first, month-first or year-first
+    /// how to read a date such as 03/04/2027 or 28.03.15: day-first, month-first, year-first or unix
     #[argh(option, from_str_fn(DateOrder::parse))]
     dates: Option<DateOrder>,
     /// import this attribute or column as a counter, which an add can change (repeatable)
@@ -185,8 +185,8 @@ impl Import {
         if is_shard {
             print_stderr("sloop: note: this is one shard of a Redis Cluster: repeat the command for each primary");
         }
-        let missing_commands = session.missing_commands().map_err(|error| server.error(&error))?;
-        if session.has_run_scripts().map_err(|error| server.error(&error))? {
+        let (missing_commands, has_run_scripts) = session.usage().map_err(|error| server.error(&error))?;
+        if has_run_scripts {
             print_stderr(
                 "sloop: warning: the source has run Lua scripts, which an import cannot check. In sloop, a script uses \
                  one key and only some libraries (docs/redis.md), so try yours before the switch",

@@ -95,7 +95,12 @@ impl Import {
     /// Runs `--dry-run` without a cluster.
     pub(super) async fn dry_run(&self, opened: &Opened) -> Result<CommandOutput, CliError> {
         let findings = self.check(opened, now()).await?;
-        Ok(self.summary(opened, &findings, "can be imported", &[("expired", findings.expired)]))
+        Ok(self.summary(
+            opened,
+            &findings,
+            &format!("{} keys can be imported", findings.keys),
+            &[("expired", findings.expired)],
+        ))
     }
 
     /// Runs `--dry-run --prune`.
@@ -105,7 +110,7 @@ impl Import {
             print_stderr(&format!("sloop: dry run: {line}"));
         }
         let counts = [("expired", findings.expired), ("extra", doomed.extra.len() as u64)];
-        Ok(self.summary(opened, &findings, "can be imported", &counts))
+        Ok(self.summary(opened, &findings, &format!("{} keys can be imported", findings.keys), &counts))
     }
 
     pub(super) async fn copy(&self, client: Client, opened: &Opened) -> Result<CommandOutput, CliError> {
@@ -149,7 +154,7 @@ impl Import {
             ("expired", findings.expired + expired_keys),
             ("deleted", deleted_first + loader.stats.deleted),
         ];
-        Ok(self.summary(opened, &findings, "read", &counts))
+        Ok(self.summary(opened, &findings, &format!("{} keys read", findings.keys + findings.unsupported), &counts))
     }
 
     pub(super) async fn verify(&self, client: Client, opened: &Opened) -> Result<CommandResult, CliError> {
@@ -167,7 +172,11 @@ impl Import {
             0 => self.unsupported_error(&findings),
             count => Some(CliError::negative(format!("the cluster differs from the source in {count} of the keys"))),
         };
-        Ok(CommandResult { output: self.summary(opened, &findings, "compared", &counts), notes: vec![], error })
+        Ok(CommandResult {
+            output: self.summary(opened, &findings, &format!("{} keys compared", findings.keys), &counts),
+            notes: vec![],
+            error,
+        })
     }
 
     /// Accounts for the whole source: each row or name is a key, is unsupported, or was skipped.
@@ -183,8 +192,7 @@ impl Import {
             return CommandOutput::json(&merge_json(counts, details));
         }
         let counts = Vec::from_iter(counts.iter().map(|(name, count)| format!("{count} {name}")));
-        let total = if outcome == "read" { keys + unsupported } else { *keys };
-        let mut output = CommandOutput::from(format!("{total} keys {outcome}: {}\n", counts.join(", ")));
+        let mut output = CommandOutput::from(format!("{outcome}: {}\n", counts.join(", ")));
         if !skipped.is_empty() {
             let counts = Vec::from_iter(skipped.iter().map(|(skip, count)| format!("{count} {}", skip.describe())));
             output.line(&format!("skipped: {}", counts.join(", ")));

@@ -41,8 +41,8 @@ pub(super) struct Records {
     format: Format,
     key: Template,
     options: RecordOptions,
-    /// The order of the other dates, which is looked for at the first ambiguous one.
-    proven_order: OnceLock<Option<DateOrder>>,
+    /// The orders of the other dates, which are looked for at the first ambiguous one.
+    proven_orders: OnceLock<Vec<DateOrder>>,
 }
 
 impl Records {
@@ -65,7 +65,7 @@ impl Records {
         } else {
             (path.to_owned(), Format::Table(Box::new(Table::open(path, &key, options.table.clone())?)))
         };
-        Ok(Records { path, format, key, options, proven_order: OnceLock::new() })
+        Ok(Records { path, format, key, options, proven_orders: OnceLock::new() })
     }
 
     pub(super) fn read(&self, pass: Pass, visit: Visit) -> Result<(), CliError> {
@@ -214,18 +214,16 @@ impl Records {
         let value = find(names(attributes), name)?.and_then(|index| attributes[index].value.as_deref());
         let text = String::from_utf8_lossy(value.unwrap_or_default());
         let text = text.trim();
-        let parsed = match expiry::parse(text, self.options.date_order) {
-            Err(expiry::AMBIGUOUS) => expiry::parse(text, *self.proven_order.get_or_init(|| self.find_date_order())),
-            parsed => parsed,
-        };
+        let proven = || &self.proven_orders.get_or_init(|| self.find_date_orders())[..];
+        let parsed = expiry::parse_among(text, self.options.date_order, proven);
         Ok(parsed.map_err(|reason| format!("the expiry {} {reason}", quote(text)))?.map_or(Expiry::Never, Expiry::at))
     }
 
-    /// Reads the source again, and returns the order of its dates if some prove it and none contradicts it.
-    fn find_date_order(&self) -> Option<DateOrder> {
-        let attribute = self.options.expires_from.as_ref()?;
+    /// Reads the source again, and returns the orders that its dates prove. A malformed source proves nothing.
+    fn find_date_orders(&self) -> Vec<DateOrder> {
+        let attribute = self.options.expires_from.as_deref().unwrap_or_default();
         let mut orders = vec![];
-        self.for_each(&mut |_, record| {
+        let read = self.for_each(&mut |_, record| {
             if let Ok(attributes) = record
                 && let Ok(Some(index)) = find(names(&attributes), attribute)
                 && let Some(value) = &attributes[index].value
@@ -235,9 +233,8 @@ impl Records {
                 orders.push(order);
             }
             Ok(())
-        })
-        .ok()?;
-        if let [order] = orders[..] { Some(order) } else { None }
+        });
+        read.map_or(vec![], |()| orders)
     }
 
     /// Reads the source again to find the first record with this key, because only hashes are remembered.

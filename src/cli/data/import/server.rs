@@ -250,8 +250,9 @@ impl Session {
         self.query(cmd("INFO").arg(section)).map(Info)
     }
 
-    /// Returns the commands that clients have sent to the server and that sloop lacks, each with its number of calls.
-    pub(super) fn missing_commands(&mut self) -> RedisResult<BTreeMap<String, u64>> {
+    /// Returns the commands that clients have sent to the server and that sloop lacks, each with its number of calls,
+    /// and whether they have run a script.
+    pub(super) fn usage(&mut self) -> RedisResult<(BTreeMap<String, u64>, bool)> {
         let info = self.current_info("commandstats")?;
         // A line looks like `cmdstat_pfadd:calls=7,usec=20`, and a subcommand like `cmdstat_script|load`.
         let calls = info.fields().filter_map(|(name, counts)| {
@@ -262,12 +263,8 @@ impl Session {
                 && !MANAGEMENT_COMMANDS.split(' ').any(|it| name.split('|').next() == Some(it))
         };
         let missing = calls.filter(|(name, calls)| *calls > 0 && is_missing(name));
-        Ok(missing.map(|(name, calls)| (name.replace('|', " ").to_uppercase(), calls)).collect())
-    }
-
-    /// Returns whether the server has run a script since its statistics were reset.
-    pub(super) fn has_run_scripts(&mut self) -> RedisResult<bool> {
-        Ok(self.current_info("commandstats")?.fields().any(|(name, _)| name.starts_with("cmdstat_eval")))
+        let missing = missing.map(|(name, calls)| (name.replace('|', " ").to_uppercase(), calls)).collect();
+        Ok((missing, info.fields().any(|(name, _)| name.starts_with("cmdstat_eval"))))
     }
 
     /// Sends commands together, and returns their replies, of which some may be errors.

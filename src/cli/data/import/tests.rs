@@ -62,6 +62,7 @@ fn row_that_could_be_a_record_needs_an_option() {
         ("id,v\nde,German\nid,Indonesian\n", 3, "--all-rows", "id=de v=German; id=id v=Indonesian"),
         ("code,name\nde,German\nid,v\nit,Italian\n", 3, "--skip-rows 1-2", "id=it v=Italian"),
         ("1,a,\nid,v,w\n2,b,c\n", 2, "--skip-rows 1-1", "id=2 v=b w=c"),
+        ("Ada King,a,\nid,v,w\nbob,b,c\n", 2, "--skip-rows 1-1", "id=bob v=b w=c"),
         ("code\nid\nit\n", 2, "--skip-rows 1-1", "id=it"),
         ("id\n1\n(1 row)\n", 3, "--skip-rows totals", "id=1"),
         ("id,v\n1,a\nsee below\n", 3, "--skip-rows 3", "id=1 v=a"),
@@ -82,6 +83,14 @@ fn rows_that_only_resemble_others_are_records() {
     for title in ["Sales, March\n", "Sales,\n,\n", "# a,b\n", "ID\n"] {
         assert_eq!(shown("a.csv", &format!("{title}id,v\n1,a\n"), ""), "id=1 v=a", "{title:?}");
     }
+}
+
+#[test]
+fn whole_days_in_milliseconds_are_unix_seconds_only_if_that_is_certain() {
+    let options = "--expires-from at";
+    assert_refused("a.csv", "id,at\n1,4060800000\n2,1080000000\n", options, &["line 2", "--dates unix"]);
+    assert_eq!(shown("a.csv", "id,at\n1,4060800000\n", &format!("{options} --dates unix")), "at=4060800000 id=1");
+    assert_eq!(read("a.csv", "id,at\n1,4060800000\n2,4060886400\n", options).unwrap().0.len(), 2);
 }
 
 #[test]

@@ -24,13 +24,9 @@ def is_local(ip: str) -> bool:
 def restrict(ring: Ring, seeds: Collection[Address]) -> Ring:
     """Removes the addresses that must not get a token without TLS. `seeds` are the IP addresses of the seed nodes.
 
-    With only local seed nodes, a client dials local addresses at most, and those only if a node advertises a seed's,
-    which shows that it is no tunnel.
+    With only local seed nodes, a client dials no other address.
     """
     if not all(is_local(seed.host) for seed in seeds):
         return ring
-    is_direct = any(node.address in seeds for node in ring.nodes)
-    nodes = [
-        node if is_direct and is_local(node.address[0]) else replace(node, address=_UNROUTABLE) for node in ring.nodes
-    ]
+    nodes = [node if node.address in seeds else replace(node, address=_UNROUTABLE) for node in ring.nodes]
     return replace(ring, nodes=nodes)

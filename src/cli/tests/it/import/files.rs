@@ -232,6 +232,8 @@ fn ambiguous_expiry_is_not_guessed() {
         ("3600", "duration"),
         ("47921", "format the column as dates"),
         ("604800000", "duration"),
+        ("1209600000", "--dates unix"),
+        ("2592000000", "duration in milliseconds"),
         ("0", "never expires"),
         ("3.38E+09", "is not a time"),
         ("3382041600000000", "too large"),

@@ -164,6 +164,8 @@ fn dry_run_names_what_will_not_work() {
         let checked = target.import(&url, "--dry-run --json").expect_error(0, "PFADD");
         assert_eq!(checked.json()["missingCommands"], serde_json::json!({"PFADD": 1, "PUBLISH": 1}));
     }
+    cmd("EVAL").arg("return 1").arg(0).exec(&mut source).unwrap();
+    target.import(&url, "--dry-run").expect_error(0, "the source has run Lua scripts");
     target.assert_rejected(&url.replace("//", "//shop:pw@"), "", &["uniques", "~*"]);
 
     for i in 0..100 {

@@ -1,5 +1,6 @@
 //! The simulated consumer of the change feed. It reports what it sees to the `change_feed` and `catch_up` invariants.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -41,6 +42,17 @@ pub(super) struct Consumer {
     /// When it asked to catch up, and whether a node has answered that request.
     asked: Option<(Instant, bool)>,
     dump: Option<Dump>,
+    /// The names of the nodes that it has been told to wait for since [`Consumer::wait_for`].
+    pub awaited: BTreeSet<String>,
+}
+
+/// What a consumer can wait for while there are faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// The barrier of a dump.
+    Barrier,
+    /// The proof that its feed has caught up.
+    Proof,
 }
 
 /// A dump of some keys, for which the consumer interrupts its feed.
@@ -61,6 +73,8 @@ enum Stage {
     CatchingUp,
     /// It reads these keys once more, to compare them with its copy.
     Auditing(Vec<Key>),
+    /// It does nothing else until it has got this.
+    Waiting(Wait),
 }
 
 impl Consumer {
@@ -78,12 +92,13 @@ impl Consumer {
             stage: Stage::Following,
             asked: None,
             dump: None,
+            awaited: BTreeSet::new(),
         }
     }
 
     /// Returns whether the consumer has no request in flight, and does not have to catch up.
     pub(super) fn is_done(&self) -> bool {
-        self.sent_at.is_none() && self.stage == Stage::Following
+        self.sent_at.is_none() && self.is_following()
     }
 
     /// Lets the consumer continue.
@@ -97,6 +112,26 @@ impl Consumer {
         self.asked = None;
         self.dump.take_if(|_| self.sent_at.is_none());
         self.wake(env);
+    }
+
+    /// Makes an idle consumer start a new barrier, and wait for it.
+    pub(super) fn wait_for(&mut self, wait: Wait, env: &mut Env) {
+        assert!(self.is_done(), "the consumer is busy");
+        self.stage = Stage::Waiting(wait);
+        self.forget_page();
+        self.dump = None;
+        self.awaited.clear();
+        self.wake(env);
+    }
+
+    /// Gives up the wait, if it has not ended.
+    pub(super) fn stop_waiting(&mut self) {
+        self.stage = Stage::Following;
+    }
+
+    /// Returns whether the consumer waits for nothing.
+    pub(super) fn is_following(&self) -> bool {
+        self.stage == Stage::Following
     }
 
     fn schedule(&mut self, delay: Duration, env: &mut Env) {
@@ -118,6 +153,11 @@ impl Consumer {
         if self.stage == Stage::Asking && self.page.is_none() {
             self.stage = Stage::CatchingUp;
             self.asked = Some((env.now, false));
+        }
+        match self.stage {
+            Stage::Waiting(Wait::Barrier) if self.dump.is_none() => self.start_dump(env.now),
+            Stage::Waiting(Wait::Proof) if self.asked.is_none() => self.asked = Some((env.now, false)),
+            _ => {}
         }
         let options = RequestOptions { timeout_ms: TIMEOUT_MS, ..RequestOptions::default() };
         let changes = |cursor: &String| ListChanges { prefix: Bytes::new(), cursor: cursor.clone(), options };
@@ -153,6 +193,9 @@ impl Consumer {
     pub(super) fn finish_request(&mut self, number: u64, outcome: Result<Outcome, CoveragePoint>, env: &mut Env) {
         let Some(sent_at) = self.sent_at.take_if(|_| number == self.calls) else { return };
         on_reply(env, CallId { client: self.client, number }, &outcome);
+        if let Ok(Ok(Reply::Changes(ChangedKeys { catch_up: Some(status), .. }))) = &outcome {
+            self.awaited.extend(status.waiting_for.iter().cloned());
+        }
         let mut delay = Duration::from_micros(50);
         if let Some(dump) = self.dump.take() {
             return self.continue_dump(dump, outcome, env);
@@ -190,6 +233,7 @@ impl Consumer {
             }
             if let Some((asked_at, _)) = self.asked.take_if(|_| is_done(&page)) {
                 observe(env, FeedEvent::Proven { asked_at });
+                self.end_wait(Wait::Proof);
             }
             if !page.has_more {
                 delay = self.rng.duration(Duration::from_millis(1), Duration::from_millis(50));
@@ -209,12 +253,15 @@ impl Consumer {
         match (outcome, &mut dump.keys) {
             (Ok(Ok(Reply::Changes(page))), _) if is_done(&page) => {
                 observe(env, FeedEvent::Passed { node: self.node, asked_at: dump.started_at });
+                self.end_wait(Wait::Barrier);
                 let mut keys = Vec::from_iter(env.checker.model.keys.keys().cloned());
                 keys.retain(|key| !key.is_linearizable() && self.rng.per_mille(100));
                 dump.keys = Some((keys, page.quorum));
             }
             // The feed has to run during faults too, so a dump does not wait for long.
-            (Ok(Ok(Reply::Changes(page))), _) if self.rng.per_mille(800) => {
+            (Ok(Ok(Reply::Changes(page))), _)
+                if self.stage == Stage::Waiting(Wait::Barrier) || self.rng.per_mille(800) =>
+            {
                 dump.cursor = page.cursor;
                 delay = CHANGE_POLL_INTERVAL;
             }
@@ -229,10 +276,21 @@ impl Consumer {
             }
             (_, None) => return self.schedule(RECONNECT_DELAY, env),
         }
-        if self.stage == Stage::Following && dump.keys.as_ref().is_none_or(|(keys, _)| !keys.is_empty()) {
+        let may_continue = matches!(self.stage, Stage::Following | Stage::Waiting(Wait::Barrier));
+        if may_continue && dump.keys.as_ref().is_none_or(|(keys, _)| !keys.is_empty()) {
             self.dump = Some(dump);
         }
         self.schedule(delay, env);
+    }
+
+    fn start_dump(&mut self, now: Instant) {
+        self.dump = Some(Dump { started_at: now, cursor: ListChanges::BARRIER.to_owned(), keys: None });
+    }
+
+    fn end_wait(&mut self, wait: Wait) {
+        if self.stage == Stage::Waiting(wait) {
+            self.stop_waiting();
+        }
     }
 
     /// Goes back to the last cursor, whose barrier may be older than the last request to catch up.
@@ -261,9 +319,7 @@ impl Consumer {
             }
             12..16 => return self.rng.duration(Duration::ZERO, MAX_PAUSE),
             16..200 if self.page.is_none() && self.asked.is_none() => self.asked = Some((now, false)),
-            200..350 => {
-                self.dump = Some(Dump { started_at: now, cursor: ListChanges::BARRIER.to_owned(), keys: None });
-            }
+            200..350 => self.start_dump(now),
             _ => {}
         }
         Duration::ZERO

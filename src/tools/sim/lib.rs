@@ -23,6 +23,7 @@
 //!   liveness       the phase in which requests must succeed
 //!   outages        the phase in which they must keep succeeding while the faults move
 //!   slow_nodes     the phase in which they must not notice slow nodes
+//!   progress       the phase in which the layout changes while a fault lasts
 //!   run            the phases of a run, and sweeps (runs of many seeds)
 //!   program        the command line
 //!   scripts        short scripted tests
@@ -58,6 +59,7 @@ mod world;
 mod liveness;
 mod outages;
 mod slow_nodes;
+mod progress;
 pub mod run;
 pub mod program;
 #[cfg(test)]

@@ -4,12 +4,14 @@
 //! while the faults of all others are permanent, and so is any layout change that they hold up. Every request that the
 //! core can serve must then succeed.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sloop_replication::quorum::Quorums;
 use sloop_replication::ring::{Layout, View};
 use sloop_wire::message::{Delete, Expiry, FieldChange, Get, ListKeys, Patch, Put, Request, RequestOptions, WriteMode};
 use sloop_wire::quorum::LOCAL_QUORUM;
+use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId};
 
 use crate::assumptions;
@@ -142,7 +144,7 @@ fn has_quorum(
 ) -> bool {
     let (options, partition) = (request.options(), request.partition(cluster.env.ring()));
     let mut replicas: Vec<NodeId> = layout.replicas(partition).collect();
-    let mut fallbacks = if options.strict { vec![] } else { view.fallbacks(partition) };
+    let mut fallbacks = if options.strict { vec![] } else { other_holders(view, layout, partition) };
     let Quorums { mut r, mut w, n, .. } = Quorums::of(layout);
     if options.quorum == LOCAL_QUORUM {
         let outside = view.outside_local_quorum(layout, partition);
@@ -163,7 +165,7 @@ fn has_quorum(
             |id: NodeId| is_healthy(&&id) || cluster.env.index_of(id).is_some_and(|index| dead.contains(&index));
         view.layout.replicas(partition).all(is_safe)
             && (view.layout.replicas(partition).any(|id| is_healthy(&&id))
-                || view.fallbacks(partition).into_iter().all(is_safe))
+                || other_holders(view, &view.layout, partition).into_iter().all(is_safe))
     };
     let [replicas, fallbacks] = [replicas, fallbacks].map(|nodes| nodes.iter().filter(is_healthy).count() as u8);
     match request {
@@ -174,6 +176,13 @@ fn has_quorum(
         Request::ListKeys(_) if options.quorum == 0 => replicas >= r.max(n.div_ceil(2)),
         _ => replicas >= r,
     }
+}
+
+/// Returns the holders of a partition in either layout of a change, apart from its replicas in `layout`.
+fn other_holders(view: &View, layout: &Layout, partition: Partition) -> Vec<NodeId> {
+    let holders = BTreeSet::from_iter(view.write_layouts().flat_map(|either| either.holders(partition)));
+    let is_removed = |node| view.member(node).is_some_and(|member| member.is_removed);
+    holders.into_iter().filter(|node| !layout.is_replica(*node, partition) && !is_removed(*node)).collect()
 }
 
 fn log_replicas(cluster: &mut Cluster, node: NodeIndex, request: &Request) {

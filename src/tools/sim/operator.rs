@@ -50,8 +50,9 @@ struct PendingCommand {
     polls: u32,
 }
 
+/// What the operator sets out to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Goal {
+pub(super) enum Goal {
     Join(NodeIndex),
     Leave(NodeIndex),
     Remove(NodeIndex),
@@ -70,6 +71,11 @@ enum Goal {
 }
 
 impl Operator {
+    /// Schedules a goal after all others.
+    pub(super) fn schedule(&mut self, goal: Goal) {
+        self.goals.push_back(goal);
+    }
+
     /// Schedules the removal of a node that will not come back.
     pub(super) fn remove(&mut self, index: NodeIndex) {
         self.drop_goals_for(index);
@@ -130,7 +136,7 @@ impl Operator {
         };
         cluster.env.coverage.hit(fault);
         cluster.env.log(|_| format!("-- operator: {goal:?}"));
-        self.goals.push_back(goal);
+        self.schedule(goal);
         self.wake(&mut cluster.env);
     }
 
@@ -337,7 +343,8 @@ impl Operator {
         self.cancel_at(index, Duration::from_millis(1), cluster);
     }
 
-    fn cancel_at(&mut self, member: NodeIndex, delay: Duration, cluster: &mut Cluster) {
+    /// Sends a member a cancellation after `delay`.
+    pub(super) fn cancel_at(&mut self, member: NodeIndex, delay: Duration, cluster: &mut Cluster) {
         self.commands += 1;
         let command = MembersEvent::Command(CommandId(self.commands), AdminCommand::Cancel);
         let pid = cluster.env.endpoints[member].pid.expect("the member is running");

@@ -23,7 +23,7 @@ use crate::rng::SimRng;
 use crate::run_config::{RunConfig, Scenario};
 use crate::trace::Trace;
 use crate::world::World;
-use crate::{liveness, outages, slow_nodes};
+use crate::{liveness, outages, progress, slow_nodes};
 
 /// Time limit for forming a cluster.
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -122,7 +122,8 @@ pub fn run(options: Options) -> Report {
     let Options { mut rng, scenario, traced } = options;
     let mut config = RunConfig::draw(scenario, &mut rng);
     // A consumer's gets repair keys, which would hide other bugs if every run had one.
-    config.change_retention = SimRng::new(rng.clone().next_u64()).pick(&CHANGE_RETENTIONS);
+    let retention = SimRng::new(rng.clone().next_u64()).pick(&CHANGE_RETENTIONS);
+    config.change_retention = config.change_retention.or(retention);
     let trace = if traced { Trace::on() } else { Trace::off() };
     let mut world = World::new(rng, config, trace);
     let started_at = world.cluster.env.now;
@@ -238,6 +239,9 @@ pub(super) fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
             result.map_err(|message| ("slow_nodes", message)).and_then(|()| quiesce(world))
         };
     }
+    if world.cluster.env.config.has_lasting_fault {
+        return change_layout_during_a_fault(world);
+    }
     let has_process_faults = world.cluster.env.config.fault_mix.processes > 0;
     let has_single_node_phases = world.cluster.env.config.has_single_node_phases;
     if has_single_node_phases && has_process_faults && world.cluster.env.rng.per_mille(500) {
@@ -287,6 +291,18 @@ pub(super) fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
     } else {
         Ok(())
     }
+}
+
+/// Stores some keys on all of their replicas, and then runs the phase of [`progress`].
+fn change_layout_during_a_fault(world: &mut World) -> Result<(), LivenessFailure> {
+    run_clients(world);
+    quiesce(world)?;
+    let result = progress::change_layout_during_a_fault(world);
+    if world.cluster.env.checker.violation.is_some() {
+        return Ok(());
+    }
+    result.map_err(|message| ("progress", message))?;
+    quiesce(world)
 }
 
 /// Checks that distance is not mistaken for failure: without faults, there is no hint, no fallback and no suspect.

@@ -52,6 +52,8 @@ pub enum Scenario {
     Outages,
     /// Nodes with a slow disk, network or CPU, which requests must avoid.
     Slow,
+    /// A layout change during a fault that lasts: dead nodes, a cut link or a slow disk.
+    Lasting,
     /// Like the default, but most writes are patches of a few keys.
     Fields,
 }
@@ -60,8 +62,8 @@ impl Scenario {
     /// All scenarios, in the order of the documentation.
     pub const ALL: &[Scenario] = {
         use Scenario::{
-            Calm, Changes, Default, Deletes, Disks, Fields, Five, Large, Linearizable, Network, Outages, Processes,
-            Regions, Slow, Small, Twelve,
+            Calm, Changes, Default, Deletes, Disks, Fields, Five, Large, Lasting, Linearizable, Network, Outages,
+            Processes, Regions, Slow, Small, Twelve,
         };
         &[
             Default,
@@ -79,6 +81,7 @@ impl Scenario {
             Linearizable,
             Outages,
             Slow,
+            Lasting,
             Fields,
         ]
     };
@@ -101,6 +104,7 @@ impl Scenario {
             Scenario::Linearizable => "linearizable",
             Scenario::Outages => "outages",
             Scenario::Slow => "slow",
+            Scenario::Lasting => "lasting",
             Scenario::Fields => "fields",
         }
     }
@@ -233,6 +237,8 @@ pub(crate) struct RunConfig {
     pub has_backlog: bool,
     /// Whether the run has [slow nodes](crate::slow_nodes) in place of rounds.
     pub has_slow_nodes: bool,
+    /// Whether the run has a [lasting fault](crate::progress) in place of rounds.
+    pub has_lasting_fault: bool,
     /// Whether the nodes are assigned round-robin to three racks of one region.
     pub has_racks: bool,
     /// Patches per thousand writes.
@@ -321,6 +327,7 @@ impl RunConfig {
             outages: 0,
             has_backlog: false,
             has_slow_nodes: false,
+            has_lasting_fault: false,
             has_racks: false,
             patches: 0,
             has_large_fields: false,
@@ -403,6 +410,7 @@ impl RunConfig {
             Scenario::Linearizable => self.focus_on_linearizable_keys(rng),
             Scenario::Outages => self.focus_on_outages(rng),
             Scenario::Slow => self.focus_on_slow_nodes(rng),
+            Scenario::Lasting => self.focus_on_a_lasting_fault(rng),
             Scenario::Fields => {
                 self.patches = rng.pick(&[900, 980, 1_000]);
                 self.keys = self.keys.min(12);
@@ -570,6 +578,24 @@ impl RunConfig {
         self.store =
             StoreSizes { cache_bytes: 512, flush_age: Duration::from_millis(300), ..self.store.for_large_values() };
         self.fault_mix = FaultMix::default();
+    }
+
+    /// Replaces the rounds of faults with one that lasts. The run has a consumer, and may remove nodes.
+    fn focus_on_a_lasting_fault(&mut self, rng: &mut SimRng) {
+        let (nodes, n) = rng.pick(&[(3, 3), (4, 3), (5, 3), (5, 3), (7, 3), (7, 5)]);
+        self.nodes = nodes;
+        self.replication = ReplicationConfig::majority(n);
+        self.has_lasting_fault = true;
+        self.change_retention = Some(Duration::MAX);
+        self.auto_join = false;
+        self.partitions = 8;
+        self.cores = self.cores.min(2);
+        self.clients = 4;
+        self.think_time = Duration::from_millis(40);
+        self.keys = 24;
+        self.linearizable = 0;
+        self.background_rate = 1_024 * 1_024;
+        self.fault_mix = FaultMix { losses: 1, ..FaultMix::default() };
     }
 
     /// Returns how many of a thousand puts have a large value.

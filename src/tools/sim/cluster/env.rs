@@ -85,6 +85,8 @@ pub(crate) struct NetworkFaults {
     pub congested: BTreeSet<(NodeIndex, NodeIndex)>,
     /// Additional latency of each link, by (sender, receiver).
     pub slow: BTreeMap<(NodeIndex, NodeIndex), Duration>,
+    /// Whether the pulls of transfers wait at their sender, which stands for hours of copying.
+    pub holds_transfers: bool,
 }
 
 pub(super) fn address(node: NodeIndex) -> SocketAddr {

@@ -12,13 +12,14 @@ use sloop_wire::types::{CoreId, Key, WallTime};
 use super::parser::{argument, duration, key, request};
 use super::transcript::Transcript;
 use crate::cluster::{Cluster, DiskImage, NetworkFaults, PauseScope};
+use crate::consumer::Wait;
 use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex};
 use crate::regions::{MBIT, Regions};
 use crate::run::{form_cluster, has_cleaned_up, has_one_layout, pending_work};
 use crate::run_config::{AMPLE_DEDUP_CAPACITY, RunConfig, StoreSizes};
 use crate::trace::Trace;
 use crate::world::World;
-use crate::{Scenario, SimRng, trace_format};
+use crate::{Scenario, SimRng, progress, trace_format};
 
 /// Time for all effects of a request or an admin command to play out.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
@@ -28,6 +29,9 @@ const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Time limit for a wait.
 const MAX_WAIT: Duration = Duration::from_secs(240);
+
+/// Time limit for a barrier.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
 
 const CLIENT_NAMES: [&str; 3] = ["client", "ann", "bob"];
 
@@ -140,6 +144,13 @@ impl Script {
                 result = self.await_reply(client);
             }
             ["await", client] => result = self.await_reply(self::client(client)),
+            ["consume", "the", "feed"] => {
+                let consumer = self.world.clients.consumer.as_mut().expect("the cluster has a feed");
+                consumer.catch_up(&mut self.world.cluster.env);
+                self.wait(|world| world.clients.are_done());
+            }
+            ["catch", "up"] => result = self.await_barrier(Wait::Proof),
+            ["pass", "a", "barrier"] => result = self.await_barrier(Wait::Barrier),
             ["replicas"] => listing = self.describe_replicas(),
             ["stored", key, "at", node] => result = self.stored_values(key, node),
             ["step", "at", node] => result = self.step(node),
@@ -246,6 +257,9 @@ impl Script {
                 let links = self.links(node, others).into_iter().map(|link| (link, duration(time)));
                 self.world.cluster.env.network.slow.extend(links);
             }
+            [action @ ("hold" | "release"), "transfers"] => {
+                self.world.cluster.env.network.holds_transfers = *action == "hold";
+            }
             ["heal"] => self.heal(),
             _ => panic!("unknown command: {}", command.join(" ")),
         }
@@ -288,6 +302,16 @@ impl Script {
         reply.expect("the client has a reply").1.to_owned()
     }
 
+    /// Lets the consumer wait for a barrier. Returns "passed", or else the nodes that it was told to wait for.
+    fn await_barrier(&mut self, wait: Wait) -> String {
+        if progress::passes(&mut self.world, wait, 0, BARRIER_TIMEOUT) {
+            return "passed".to_owned();
+        }
+        let awaited = &self.world.clients.consumer.as_ref().expect("the cluster has a feed").awaited;
+        let nodes = self.world.cluster.nodes.iter().zip(&self.names).filter(|(node, _)| awaited.contains(&node.name));
+        format!("waits for {}", trace_format::joined(nodes.map(|(_, name)| name.clone())))
+    }
+
     pub(super) fn wait(&mut self, is_met: impl Fn(&World) -> bool) {
         let waited = self.world.wait(MAX_WAIT, is_met);
         assert!(
@@ -322,7 +346,8 @@ impl Script {
     }
 
     fn heal(&mut self) {
-        let NetworkFaults { cut, .. } = std::mem::take(&mut self.world.cluster.env.network);
+        let NetworkFaults { cut, holds_transfers, .. } = std::mem::take(&mut self.world.cluster.env.network);
+        self.world.cluster.env.network.holds_transfers = holds_transfers;
         for &(a, b) in cut.iter().filter(|&&(a, b)| a < b || !cut.contains(&(b, a))) {
             self.world.cluster.env.connect(a, b);
         }
@@ -462,6 +487,7 @@ fn config(settings: &[&str]) -> RunConfig {
         fsync_latency: ms(1),
         read_latency: ms(1),
         anti_entropy_interval: time("anti-entropy", Duration::from_secs(3_600)),
+        change_retention: settings.contains(&"feed").then_some(Duration::MAX),
         keeps_hints: setting("hints") != Some("off"),
         max_hints_bytes: setting("hint-bytes").map_or(calm.max_hints_bytes, |bytes| bytes.parse().expect("a number")),
         tombstone_grace: time("grace", TOMBSTONE_GRACE),

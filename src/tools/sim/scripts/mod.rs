@@ -36,6 +36,9 @@
 //! > admin leave replica2 at replica1 / admin remove .. / admin replace .. / admin weight replica2 3 at ..
 //! > admin zone replica2 eu/a at replica1 / admin replicas 5 at replica1
 //! > admin commit at replica1    requests and admin commands take 500 ms of virtual time, or none with "at once"
+//! > hold transfers / release transfers
+//! > consume the feed            the consumer of `cluster feed` reads until a page is complete, and stops
+//! > catch up -> passed / pass a barrier -> waits for replica1
 //! > wait 2s / wait until quiescent / wait until cleaned up / wait until replica2 has exited
 //! > replicas                    which nodes store the key k, or hints for it
 //! > stored k at replica1 -> 1|2 the values that a node stores for a key

@@ -19,7 +19,7 @@ use sloop_replication::io::ingest::Run;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Append, Effect, Effects, Input, LoadMode, Mutation, Scan, SenderState};
 use sloop_replication::limits::LATENCY_OBJECTIVE;
-use sloop_replication::peer::{PeerRequest, PeerResponse, Rejection, RpcError};
+use sloop_replication::peer::{PeerRequest, PeerResponse, Rejection, RpcError, Traffic};
 use sloop_replication::ring::ChangeStep;
 use sloop_replication::shard::Shard;
 use sloop_store::driver::{BUSY_TICK, IDLE_TICK, is_load_sampled, peer_timeout_ms};
@@ -84,6 +84,8 @@ pub(super) struct SimWorker {
     /// When the next [`Input::Timers`] is due, by the node's clock.
     timer: Option<Instant>,
     is_idle: bool,
+    /// The pulls that wait while the network holds transfers.
+    held_pulls: Vec<Effect>,
     /// Injected fault: the next WAL write fails.
     pub(super) fail_next_write: bool,
 }
@@ -111,6 +113,7 @@ impl SimWorker {
             tick: 0,
             timer: None,
             is_idle: false,
+            held_pulls: Vec::new(),
             fail_next_write: false,
         }
     }
@@ -222,6 +225,9 @@ impl SimWorker {
     fn on_tick(&mut self, number: u64, env: &mut Env) {
         if number != self.tick {
             return;
+        }
+        for pull in std::mem::take(&mut self.held_pulls) {
+            self.perform(pull, env);
         }
         // A slow node counts as saturated, and its few clients overload it.
         let is_slow = env.endpoints[self.addr.node].extra_latency != Duration::ZERO;
@@ -454,6 +460,11 @@ impl SimWorker {
 
     fn perform(&mut self, effect: Effect, env: &mut Env) {
         match effect {
+            Effect::PeerRequest { request: PeerRequest::Pull(_), traffic: Traffic::Transfer, .. }
+                if env.network.holds_transfers =>
+            {
+                self.held_pulls.push(effect);
+            }
             Effect::PeerRequest { to, partition, id, sender, request, deadline, .. } => {
                 if matches!(&request, PeerRequest::Forward(request) if request.is_write())
                     && std::mem::take(&mut env.awaits_forward)

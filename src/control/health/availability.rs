@@ -92,10 +92,11 @@ impl Availability<'_> {
 
     fn can_write(&self, partition: Partition) -> bool {
         // Finding the fallbacks is expensive in a large cluster.
-        self.can_write_with(partition, &[]) || self.can_write_with(partition, &self.view.fallbacks(partition))
+        self.can_write_with(partition, |_| Vec::new())
+            || self.can_write_with(partition, |layout| self.view.fallbacks_in(layout, partition))
     }
 
-    fn can_write_with(&self, partition: Partition, fallbacks: &[NodeId]) -> bool {
+    fn can_write_with(&self, partition: Partition, fallbacks: impl Fn(&Layout) -> Vec<NodeId>) -> bool {
         let view = self.view;
         let mut joint_quorum = Vec::new();
         for layout in view.write_layouts() {
@@ -105,7 +106,9 @@ impl Availability<'_> {
                 && layout.has_several_regions()
                 && nodes.iter().any(|node| view.is_in_local_region(layout, *node));
             let region = view.local_region(layout);
-            nodes.extend(fallbacks.iter().filter(|node| !is_regional || region == Some(view.region_of(**node))));
+            nodes.extend(
+                fallbacks(layout).into_iter().filter(|node| !is_regional || region == Some(view.region_of(*node))),
+            );
             nodes.retain(|node| self.disk(*node) == Disk::Working);
             joint_quorum.push((nodes, needed));
         }

@@ -82,6 +82,7 @@ impl ActiveRequest {
             (ActiveRequest::Replicate(write), RequestRpc::Replicate { replica }) => {
                 write.on_response(cx, replica, from, response)
             }
+            (ActiveRequest::Replicate(write), RequestRpc::StandIn) => write.on_stand_in_response(cx, from, &response),
             (ActiveRequest::Probe(probe), RequestRpc::Probe) => probe.on_response(cx, from, &response),
             (ActiveRequest::Changes(page), RequestRpc::Changes) => page.on_response(cx, from, response),
             (ActiveRequest::Changes(page), RequestRpc::Gather(core)) => page.on_gathered(cx, (from, core), response),

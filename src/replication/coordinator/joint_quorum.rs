@@ -3,6 +3,10 @@
 //!
 //! Acknowledgements are tracked per node, so when the layouts change they are simply recounted and no work is lost.
 //!
+//! A change turns fallbacks into replicas of one layout. So that it costs no availability, such a node can be a
+//! *stand-in*: it also counts as a fallback in the other layout, once it has stored a hint for one of the replicas
+//! there. Without that hint it must not count, because the reply would claim a quorum that reads do not intersect.
+//!
 //! A local quorum is a majority of the replicas in this node's region, in each layout. The write also goes to the other
 //! replicas, but their acknowledgements do not count.
 
@@ -24,13 +28,23 @@ pub(super) struct JointQuorum {
     is_regional: bool,
     /// Whether this node has fsynced the write.
     pub(super) is_locally_durable: bool,
-    /// Whether this node is not a replica, and stores the write with a hint.
+    /// Whether this node is not a replica in some layout, and stores the write with a hint.
     pub(super) is_fallback: bool,
     /// Whether no fallback counts. A strict write uses one only to reach a second zone.
     pub(super) is_strict: bool,
     /// One entry per remote replica. Entries that are stored or in flight are kept if their replica leaves the layout.
     writes: SmallVec<ReplicaWrite, 2>,
+    stand_ins: Vec<StandIn>,
     layouts: SmallVec<LayoutQuorum, 1>,
+}
+
+/// A remote replica of one layout that has been asked to store a hint for a replica of the other.
+#[derive(Clone, Copy, Debug)]
+struct StandIn {
+    node: NodeId,
+    hint_for: NodeId,
+    /// Whether it has stored the write and the hint, or `None` until it responds.
+    has_stored: Option<bool>,
 }
 
 /// The progress of the write to one replica.
@@ -91,6 +105,7 @@ impl JointQuorum {
             is_strict: false,
             is_regional: false,
             writes: SmallVec::new(),
+            stand_ins: Vec::new(),
             layouts: SmallVec::new(),
         };
         quorum.rebase(view, partition, requested);
@@ -105,6 +120,7 @@ impl JointQuorum {
             self.layouts.push(LayoutQuorum::new(view, layout, partition, requested));
         }
         self.drop_former_replicas();
+        self.stand_ins.retain(|stand_in| stand_in.has_stored == Some(true));
         for layout in &self.layouts {
             for &replica in layout.replicas.iter().filter(|replica| **replica != self.me) {
                 // A fallback may have become a replica, in which case its acknowledgement now counts as that of a
@@ -244,6 +260,13 @@ impl JointQuorum {
                 _ => {}
             }
         }
+        for stand_in in self.stand_ins.iter().filter(|stand_in| !layout.replicas.contains(&stand_in.node)) {
+            match stand_in.has_stored {
+                Some(true) if !fallbacks.contains(&stand_in.node) => fallbacks.push(stand_in.node),
+                None => expected_fallbacks += 1,
+                Some(_) => {}
+            }
+        }
         if self.is_strict {
             fallbacks.clear();
             expected_fallbacks = 0;
@@ -269,6 +292,75 @@ impl JointQuorum {
         quorum
     }
 
+    /// Picks a stand-in, if some layout falls short of its quorum even if every node that `is_expected` stores what it
+    /// has been sent. Returns the node, which may be this one, and the replica that its hint is for.
+    pub(super) fn next_stand_in(
+        &self,
+        is_usable: impl Fn(NodeId) -> bool,
+        is_expected: impl Fn(NodeId) -> bool,
+    ) -> Option<(NodeId, NodeId)> {
+        let is_short =
+            |layout: &&LayoutQuorum| self.count_expected(layout, &is_expected) < layout.initial.needed().into();
+        let is_asked = |node| self.stand_ins.iter().any(|it| it.node == node) || (node == self.me && self.is_fallback);
+        self.layouts.iter().filter(is_short).find_map(|layout| {
+            let replicas = self.layouts.iter().flat_map(|other| other.replicas.iter().copied());
+            let candidates =
+                replicas.filter(|node| !layout.replicas.contains(node) && !is_asked(*node) && is_usable(*node));
+            let node =
+                candidates.min_by_key(|node| (*node != self.me, !is_expected(*node), !self.is_stored_on(*node)))?;
+            let writes = self.writes.iter().filter(|write| layout.counts(write.replica));
+            let target =
+                writes.filter(|write| write.status != WriteStatus::Stored(write.replica)).min_by_key(|write| {
+                    let has_hint =
+                        self.stand_ins.iter().any(|it| it.hint_for == write.replica && it.has_stored != Some(false));
+                    (has_hint, matches!(write.status, WriteStatus::Stored(_)), is_expected(write.last_asked))
+                })?;
+            Some((node, target.replica))
+        })
+    }
+
+    /// Returns the number of nodes that count in a layout, or will if those that are expected to respond do.
+    fn count_expected(&self, layout: &LayoutQuorum, is_expected: impl Fn(NodeId) -> bool) -> usize {
+        let is_outsider = |node| !layout.replicas.contains(&node);
+        let mut nodes = Nodes::new();
+        if layout.counts(self.me) || (self.is_fallback && is_outsider(self.me)) {
+            nodes.push(self.me);
+        }
+        for write in &self.writes {
+            let node = match write.status {
+                WriteStatus::Stored(node) => node,
+                WriteStatus::Pending if is_expected(write.last_asked) => write.last_asked,
+                WriteStatus::Pending | WriteStatus::Hinted => continue,
+            };
+            let counts = if node == write.replica { layout.counts(node) } else { is_outsider(node) };
+            if counts {
+                nodes.push(node);
+            }
+        }
+        let stand_ins = self.stand_ins.iter().filter(|it| it.has_stored.unwrap_or_else(|| is_expected(it.node)));
+        nodes.extend(stand_ins.map(|it| it.node).filter(|node| is_outsider(*node)));
+        nodes.sort_unstable();
+        nodes.dedup();
+        nodes.len()
+    }
+
+    /// Records that a remote node has been asked to stand in.
+    pub(super) fn on_stand_in_asked(&mut self, node: NodeId, hint_for: NodeId) {
+        self.stand_ins.push(StandIn { node, hint_for, has_stored: None });
+    }
+
+    /// Records whether a stand-in has stored the write and its hint.
+    pub(super) fn on_stand_in_response(&mut self, node: NodeId, has_stored: bool) {
+        if let Some(stand_in) = self.stand_ins.iter_mut().find(|it| it.node == node && it.has_stored != Some(true)) {
+            stand_in.has_stored = Some(has_stored);
+        }
+    }
+
+    /// Lets a node that has not stored the write be asked to stand in again.
+    pub(super) fn forget_stand_in(&mut self, node: NodeId) {
+        self.stand_ins.retain(|it| it.node != node || it.has_stored == Some(true));
+    }
+
     /// Marks all unsent replicas as hinted, and returns them. The caller stores the hints.
     pub(super) fn mark_unsent_as_hinted(&mut self) -> Nodes {
         let unsent = self.unsent_replicas();
@@ -284,19 +376,20 @@ impl JointQuorum {
 /// do.
 pub(super) fn can_form_quorum(view: &View, spec: &WriteSpec, will_store: impl Fn(NodeId) -> bool) -> bool {
     let WriteSpec { partition, requested_quorum, strict, .. } = *spec;
-    let fallbacks = || {
+    let fallbacks = |layout: &Layout| {
         let is_regional = is_regional(view, partition, requested_quorum);
         let is_near = |node| !is_regional || view.region_of(node) == view.region_of(view.me);
-        let others = view.fallbacks(partition).into_iter();
+        let others = view.fallbacks_in(layout, partition).into_iter();
+        let may_stand_in = view.has_stand_ins() && !layout.is_replica(view.me, partition);
         others.filter(|&node| node != view.me && is_near(node) && will_store(node)).count()
-            + usize::from(!view.is_write_replica(view.me, partition))
+            + usize::from(may_stand_in || !view.is_write_replica(view.me, partition))
     };
     view.write_layouts().all(|layout| {
-        let layout = LayoutQuorum::new(view, layout, partition, requested_quorum);
-        let needed = usize::from(layout.initial.needed());
-        let counts = |node: &&NodeId| !layout.outside.contains(node) && (**node == view.me || will_store(**node));
-        let replicas = layout.replicas.iter().filter(counts).take(needed).count();
-        replicas == needed || (!strict && replicas + fallbacks() >= needed)
+        let quorum = LayoutQuorum::new(view, layout, partition, requested_quorum);
+        let needed = usize::from(quorum.initial.needed());
+        let counts = |node: &&NodeId| !quorum.outside.contains(node) && (**node == view.me || will_store(**node));
+        let replicas = quorum.replicas.iter().filter(counts).take(needed).count();
+        replicas == needed || (!strict && replicas + fallbacks(layout) >= needed)
     })
 }
 
@@ -406,6 +499,23 @@ mod tests {
         quorum.is_locally_durable = true;
         let report = quorum.report();
         assert_eq!((quorum.status(), report.replicas, report.fallbacks), (QuorumStatus::Reached, 0, 2));
+    }
+
+    #[test]
+    fn new_replica_counts_in_the_old_layout_only_with_a_hint_and_as_a_fallback() {
+        let mut quorum = quorum(&view(&[1, 2, 3], Some(&[1, 4, 5])));
+        quorum.is_locally_durable = true;
+        store(&mut quorum, 4, 4);
+        assert_eq!(quorum.status(), QuorumStatus::Pending);
+        assert_eq!(quorum.next_stand_in(|_| true, |node| node.0 != 2), None, "node 3 will make the quorum");
+
+        let is_alive = |node: NodeId| ![2, 3].contains(&node.0);
+        assert_eq!(quorum.next_stand_in(is_alive, is_alive), Some((NodeId(4), NodeId(2))));
+        quorum.on_stand_in_asked(NodeId(4), NodeId(2));
+        assert_eq!((quorum.status(), quorum.next_stand_in(is_alive, is_alive)), (QuorumStatus::Pending, None));
+        quorum.on_stand_in_response(NodeId(4), true);
+        let report = quorum.report();
+        assert_eq!((quorum.status(), report.replicas, report.fallbacks), (QuorumStatus::Reached, 1, 1));
     }
 
     #[test]

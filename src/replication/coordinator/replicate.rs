@@ -16,7 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::message::QuorumReport;
-use sloop_wire::timeouts::{BYPASS_DELAY, DEFAULT_HEDGE_DELAY, PEER_REQUEST_TIMEOUT, STRAGGLER_TIMEOUT};
+use sloop_wire::ring::Partition;
+use sloop_wire::timeouts::{
+    BYPASS_DELAY, DEFAULT_HEDGE_DELAY, FALLBACK_DELAY, PEER_REQUEST_TIMEOUT, STRAGGLER_TIMEOUT,
+};
 use sloop_wire::types::{Instant, NodeId};
 
 use super::context::{Progress, RequestContext};
@@ -44,6 +47,8 @@ pub(super) struct Replication {
     pub(super) network_time: Duration,
     /// Fallbacks that have not been tried yet. Computed when the first one is needed.
     fallbacks: Option<Vec<NodeId>>,
+    /// From when a stand-in takes the place of a node that is merely late. Set once a layout change is in progress.
+    overdue_at: Option<Instant>,
     /// `None` if all nodes were in one zone when the write started.
     zones: Option<ZoneSpread>,
     routes: GatewayRoutes,
@@ -56,7 +61,7 @@ impl Replication {
         let zones = ZoneSpread::new(view, write.spec.partition);
         let network_time = Duration::ZERO;
         let routes = GatewayRoutes::default();
-        Replication { write, quorum, replied_at: None, network_time, fallbacks: None, zones, routes }
+        Replication { write, quorum, replied_at: None, network_time, fallbacks: None, overdue_at: None, zones, routes }
     }
 
     /// Sends the write to all other replicas, in parallel with the local fsync.
@@ -192,8 +197,7 @@ impl Replication {
         state.store_hint(replica, self.write.spec.key.clone(), self.quorum.is_fallback);
     }
 
-    /// Takes the fallback whose index `pick` returns from the reachable ones that have not been tried yet. A local
-    /// quorum uses only those in its region.
+    /// Takes the fallback whose index `pick` returns from the reachable ones that have not been tried yet.
     fn take_fallback(
         &mut self,
         state: &ShardState,
@@ -201,16 +205,67 @@ impl Replication {
     ) -> Option<NodeId> {
         let partition = self.write.spec.partition;
         let fallbacks = self.fallbacks.get_or_insert_with(|| state.view.fallbacks(partition));
-        let view = &*state.view;
         fallbacks.retain(|&node| {
-            let is_near = !self.quorum.is_regional() || view.region_of(node) == view.region_of(view.me);
-            is_near
-                && node != view.me
-                && state.verdict(partition, node) < Verdict::Unreachable
+            node != state.view.me
+                && is_usable_fallback(state, &self.quorum, partition, node)
                 && !self.quorum.is_stored_on(node)
         });
         let index = pick(self.zones.as_ref(), fallbacks)?;
         Some(fallbacks.remove(index))
+    }
+
+    /// Asks as many stand-ins as the layouts of a change need for their quorums. They make the write sloppy, which it
+    /// may not have been without the change, so a node that is only late gets more time than before a fallback.
+    fn ask_stand_ins(&mut self, cx: &mut RequestContext) {
+        let patience = (FALLBACK_DELAY + self.network_time).min(cx.time_left() / 2);
+        let is_overdue = cx.now() >= *self.overdue_at.get_or_insert(cx.now() + patience);
+        let given_up = if is_overdue { Verdict::Late } else { Verdict::Unreachable };
+        let partition = self.write.spec.partition;
+        loop {
+            let state = &*cx.state;
+            let is_usable = |node| {
+                if node == state.view.me {
+                    !state.wal_failed && state.hints.has_capacity()
+                } else {
+                    is_usable_fallback(state, &self.quorum, partition, node)
+                }
+            };
+            let is_expected = |node| state.verdict(partition, node) < given_up;
+            let Some((node, replica)) = self.quorum.next_stand_in(is_usable, is_expected) else { return };
+            if node == state.view.me {
+                self.stand_in_locally(cx, replica);
+            } else {
+                self.quorum.on_stand_in_asked(node, replica);
+                let merge = Merge { hint_for: Some(replica), ..self.merge(Arc::clone(&self.write.versions)) };
+                self.send_merge(cx, node, merge, RpcPurpose::Coordinator(cx.requester(), RequestRpc::StandIn), false);
+            }
+        }
+    }
+
+    /// Stores a hint for `replica`. This node counts again once that is durable too.
+    fn stand_in_locally(&mut self, cx: &mut RequestContext, replica: NodeId) {
+        let lsn = cx.state.store_hint(replica, self.write.spec.key.clone(), true);
+        self.write.lsn = lsn.expect("only a failed WAL drops a counted hint");
+        self.quorum.is_fallback = true;
+        if std::mem::take(&mut self.quorum.is_locally_durable) {
+            cx.state.keys.await_durable(self.write.lsn, cx.reply_to.requester);
+        }
+    }
+
+    /// Handles the response of a stand-in.
+    pub(super) fn on_stand_in_response(
+        &mut self,
+        cx: &mut RequestContext,
+        from: NodeId,
+        response: &PeerResult,
+    ) -> Progress {
+        match response {
+            Ok(PeerResponse::Rejected(Rejection::StaleRound(_))) => self.quorum.forget_stand_in(from),
+            // The stand-ins are chosen again for the newer layout.
+            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(_))) => {}
+            _ => self.quorum.on_stand_in_response(from, response.as_ref().is_ok_and(PeerResponse::is_stored)),
+        }
+        self.check_quorum(cx)
     }
 
     /// Handles the response of `from`, which is either `replica` or a fallback for it.
@@ -269,7 +324,11 @@ impl Replication {
 
     /// Counts the local fsync towards the quorum.
     pub(super) fn on_durable(&mut self, cx: &mut RequestContext) -> Progress {
-        assert!(cx.state.is_durable(self.write.lsn), "the local write counts only after its fsync");
+        if !cx.state.is_durable(self.write.lsn) {
+            // The write has been followed by the hint of a stand-in.
+            cx.state.keys.await_durable(self.write.lsn, cx.reply_to.requester);
+            return Progress::Pending;
+        }
         self.quorum.is_locally_durable = true;
         self.check_quorum(cx)
     }
@@ -294,7 +353,7 @@ impl Replication {
             self.send_to_fallback(cx, replica);
         }
         cx.set_timer(DEFAULT_HEDGE_DELAY);
-        if self.zones.is_some() { self.check_quorum(cx) } else { Progress::Pending }
+        self.check_quorum(cx)
     }
 
     /// Returns the replicas that need a fallback, because they or their last fallback are unresponsive.
@@ -352,6 +411,9 @@ impl Replication {
     /// Replies once the quorum is reached or has become impossible, and finishes once all replicas are accounted for.
     fn check_quorum(&mut self, cx: &mut RequestContext) -> Progress {
         if self.replied_at.is_none() {
+            if cx.state.view.has_stand_ins() && !self.write.spec.strict {
+                self.ask_stand_ins(cx);
+            }
             match self.quorum.status() {
                 QuorumStatus::Pending => return Progress::Pending,
                 QuorumStatus::Reached if self.awaits_second_zone(cx) => return Progress::Pending,
@@ -394,4 +456,11 @@ impl Replication {
         assert!(self.replied_at.is_none(), "a write replies only once");
         self.replied_at = Some(now);
     }
+}
+
+/// Returns whether a remote node is reachable and, if the quorum is a local one, in this region.
+fn is_usable_fallback(state: &ShardState, quorum: &JointQuorum, partition: Partition, node: NodeId) -> bool {
+    let view = &*state.view;
+    (!quorum.is_regional() || view.region_of(node) == view.region_of(view.me))
+        && state.verdict(partition, node) < Verdict::Unreachable
 }

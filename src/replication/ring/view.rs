@@ -380,12 +380,33 @@ impl View {
     /// replicas in any write layout, best first. The order is the same on every node.
     pub fn fallbacks(&self, partition: Partition) -> Vec<NodeId> {
         let holders = self.write_layouts().flat_map(|layout| layout.holders(partition));
-        let is_removed = |node| self.member(node).is_some_and(|member| member.is_removed);
-        let is_fallback = |node: &NodeId| !self.is_write_replica(*node, partition) && !is_removed(*node);
+        let is_fallback = |node: &NodeId| !self.is_write_replica(*node, partition) && !self.is_removed(*node);
         let mut fallbacks: Vec<NodeId> = holders.filter(is_fallback).collect();
         fallbacks.sort_unstable_by_key(|node| rendezvous_rank(*node, partition));
         fallbacks.dedup();
         fallbacks
+    }
+
+    /// Returns the nodes that can count as fallbacks in one of the write layouts: the partition's
+    /// [fallbacks](View::fallbacks), followed by its replicas in the other layout of a change.
+    pub fn fallbacks_in(&self, layout: &Layout, partition: Partition) -> Vec<NodeId> {
+        let mut nodes = self.fallbacks(partition);
+        if self.has_stand_ins() {
+            let replicas = self.write_layouts().flat_map(|other| other.replicas(partition));
+            nodes.extend(replicas.filter(|node| !layout.is_replica(*node, partition) && !self.is_removed(*node)));
+        }
+        nodes
+    }
+
+    /// Returns whether a layout change is in progress in which the replicas of each layout may stand in as fallbacks in
+    /// the other. The barriers of cluster version 5 do not look for such copies.
+    pub(crate) fn has_stand_ins(&self) -> bool {
+        self.change.is_some() && self.version >= ClusterVersion::SIXTH
+    }
+
+    /// Returns whether a node [has been removed](Member::is_removed), but is still in a layout.
+    pub fn is_removed(&self, node: NodeId) -> bool {
+        self.member(node).is_some_and(|member| member.is_removed)
     }
 
     /// Returns the members that take part in a partition's rounds of garbage collection, because they may have versions

@@ -97,6 +97,8 @@ pub(crate) enum RequestRpc {
     Replicate {
         replica: NodeId,
     },
+    /// A write with a hint, sent to a replica of one layout so that it counts as a fallback in the other.
+    StandIn,
     Forward {
         id: u64,
     },

@@ -9,6 +9,7 @@ mod edits;
 mod expiry;
 mod gateways;
 mod holders;
+mod lasting_faults;
 mod leases;
 mod listings;
 mod local_quorums;

@@ -54,10 +54,7 @@ pub(super) struct Poll {
 
 /// Returns a barrier of which no shard has heard yet.
 fn new_barrier(cx: &mut RequestContext) -> Barrier {
-    cx.shared.barriers += 1;
-    let boot = cx.state.view.member(cx.state.view.me).map_or(0, |me| me.boot_id);
-    let parts = [boot, cx.state.core.0.into(), cx.now().0, cx.shared.barriers];
-    Barrier { id: seahash::hash(parts.map(u64::to_le_bytes).as_flattened()), polls: 0, is_stale: false, proof: None }
+    Barrier { id: cx.state.new_barrier_id(), polls: 0, is_stale: false, proof: None }
 }
 
 /// Continues the cursor's barrier, or starts one. The `responsive` members' logs have just been read to their ends.

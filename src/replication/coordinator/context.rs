@@ -42,8 +42,6 @@ pub(super) struct Shared {
     pub(super) subrequests: BTreeMap<SubrequestId, (Requester, Option<Key>)>,
     /// The subrequests that the shard has yet to start.
     pub(super) unstarted_subrequests: Vec<(ReplyTo, Request)>,
-    /// Number of barriers since startup.
-    pub(super) barriers: u64,
     /// Number of subrequests since startup.
     subrequest_count: u64,
 }

@@ -99,10 +99,9 @@ impl Coverage<'_> {
     fn has_gathered(&self, replica: NodeId, (partition, source): (Partition, NodeId)) -> bool {
         let core = self.view.member(replica).map(|member| (replica, member.cores.core_of(partition)));
         replica == source
-            || core.and_then(|core| self.reports.get(&core)).is_some_and(|report| {
-                let is_replica = self.view.is_lasting_replica(source, partition);
-                (if is_replica { &report.replicas } else { &report.fallbacks }).contains(&source)
-            })
+            || core
+                .and_then(|core| self.reports.get(&core))
+                .is_some_and(|report| report.includes(self.view, (partition, source)))
     }
 }
 

@@ -19,6 +19,7 @@ use super::merkle::{LEAVES_PER_TREE, LeafSet, RegisterLeaves};
 use crate::causality::entries::EncodedEntries;
 use crate::changes::{LogPage, LogQuery};
 use crate::peer::background_work::BackgroundWork;
+use crate::ring::View;
 
 /// A request to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,6 +97,13 @@ pub struct Gathered {
     pub replicas: Vec<NodeId>,
     /// Number of copies of partitions that it has gathered.
     pub copies: u32,
+}
+
+impl Gathered {
+    /// Returns whether the shard has gathered a node's copy of one of its partitions.
+    pub(crate) fn includes(&self, view: &View, (partition, node): (Partition, NodeId)) -> bool {
+        (if view.is_lasting_replica(node, partition) { &self.replicas } else { &self.fallbacks }).contains(&node)
+    }
 }
 
 /// Asks a replica whether a register is its newest one, and whether it has durably voted for it.

@@ -48,6 +48,7 @@ impl Shard {
                 repair.transfers.on_checked(state.now.instant, layout, (partition, to), response)
             }
             RpcPurpose::Gather(id) => repair.on_gather_compared(state, id, to, response),
+            RpcPurpose::Relay(core, request) => repair.on_relayed(state, ((to, core), request), &response),
             RpcPurpose::CopyCheck(layout) => copy_check::on_response(state, layout, (partition, to), response),
             RpcPurpose::Recover(jobs) => self.recovery.on_compared(state, &jobs, to, &response),
             RpcPurpose::Copy(id) => {

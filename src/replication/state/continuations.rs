@@ -12,7 +12,7 @@ use crate::hints::HintDelivery;
 use crate::ids::{LoadId, PeerRequestId, RequestId, TicketId};
 use crate::io::arrival::Arrival;
 use crate::limits::FORWARD_DEADLINE_MARGIN;
-use crate::peer::{Pull, Traffic};
+use crate::peer::{Gather, Pull, Traffic};
 
 /// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -152,6 +152,8 @@ pub(crate) enum RpcPurpose {
     Compare(ComparisonId),
     /// A comparison before a transfer, which finds the gained partitions that are already in sync.
     TransferCheck(LayoutId),
+    /// A poll of this core, which gathers a source of a layout change that this node cannot reach.
+    Relay(CoreId, Gather),
     /// The comparison with this number, which finds the copies that have nothing to gather.
     Gather(u64),
     /// A scan that shows whether a replica of this layout can read its copy of a partition.

@@ -144,6 +144,8 @@ pub(crate) struct ShardState {
     maybe_written: BTreeMap<Requester, MaybeWritten>,
     /// The outcomes of the gets of listings, until the coordinator takes them.
     pub(crate) finished_subrequests: Vec<(SubrequestId, Outcome)>,
+    /// Number of barriers that this shard has started.
+    barriers: u64,
     pub(crate) fences: Fences,
     pub(crate) sweeps: Sweeps,
     pub(crate) stats: Stats,
@@ -219,6 +221,7 @@ impl ShardState {
             listings: 0,
             maybe_written: BTreeMap::new(),
             finished_subrequests: Vec::new(),
+            barriers: 0,
             fences: Fences::new(seed),
             sweeps: Sweeps::new(config.min_swept_floors),
             stats: Stats::default(),
@@ -395,6 +398,15 @@ impl ShardState {
         self.hints.insert(target, key, counted, lsn);
         self.stats.hints_stored += 1;
         Some(lsn)
+    }
+
+    /// Returns the id of a barrier of which no shard has heard yet.
+    pub(crate) fn new_barrier_id(&mut self) -> u64 {
+        self.barriers += 1;
+        let boot = self.view.member(self.view.me).map_or(0, |me| me.boot_id);
+        seahash::hash(
+            [boot, self.core.0.into(), self.now.instant.0, self.barriers].map(u64::to_le_bytes).as_flattened(),
+        )
     }
 
     /// Returns the send time for a forwarded request. It includes suspends, because a peer takes a clock that has

@@ -65,6 +65,7 @@ impl PendingRpc {
                 RpcPurpose::Coordinator(_, RequestRpc::Forward { .. } | RequestRpc::Probe | RequestRpc::Changes)
                     | RpcPurpose::Coordinator(_, RequestRpc::Gather(_))
                     | RpcPurpose::Gather(_)
+                    | RpcPurpose::Relay(..)
                     | RpcPurpose::Propose(..)
                     | RpcPurpose::QuorumRead(_)
                     | RpcPurpose::Ping(_)
@@ -125,7 +126,7 @@ impl RpcPurpose {
             RpcPurpose::Hint(_) => Traffic::Hint,
             RpcPurpose::Session(_, traffic) => *traffic,
             RpcPurpose::Recover(_) | RpcPurpose::CountHints(_) | RpcPurpose::HintPoll(_) => Traffic::Check,
-            RpcPurpose::Gather(_) => Traffic::Check,
+            RpcPurpose::Gather(_) | RpcPurpose::Relay(..) => Traffic::Check,
             RpcPurpose::Copy(_) => Traffic::Repair,
             RpcPurpose::Push(..) | RpcPurpose::ReadRepair => Traffic::Repair,
             RpcPurpose::Compare(_) | RpcPurpose::TransferCheck(_) | RpcPurpose::Gc(_) => Traffic::Check,

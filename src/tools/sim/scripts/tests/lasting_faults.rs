@@ -27,3 +27,28 @@ fn writes_succeed_while_two_dead_replicas_are_removed() {
          > get k at spare2 -> found 4",
     );
 }
+
+/// After the replacement only replica1 has the write, and replica3 cannot reach it.
+#[test]
+fn last_step_copies_through_another_replica_beside_a_cut_link() {
+    check(
+        "cluster nodes=4 hints=off
+         > cut replica3 from replica1 spare1
+         > clog replica1 to replica2
+         > clog spare1 to replica2
+         > put k 1 at replica1 -> written
+         > kill spare1
+         > wait 15s
+         > admin replace spare1 at replica2
+         > lose the disk of spare1
+         > heal
+         > cut replica1 from replica3
+         > join spare1 by replica2
+         > wait 1s
+         > stored k at replica3 -> nothing
+         > admin commit at replica2
+         > wait 5s
+         > step at replica3 -> no change
+         > stored k at replica3 -> 1",
+    );
+}

@@ -8,7 +8,7 @@ use sloop_replication::{membership, repair, ring};
 pub(crate) fn layout_change(change: &ring::LayoutChange) -> LayoutChange {
     let step = match change.step {
         ring::ChangeStep::Write => ChangeStep::Write,
-        ring::ChangeStep::Transfer => ChangeStep::Transfer,
+        ring::ChangeStep::Transfer | ring::ChangeStep::Confirm | ring::ChangeStep::Resync => ChangeStep::Transfer,
         ring::ChangeStep::Read | ring::ChangeStep::Gather => ChangeStep::Read,
     };
     LayoutChange { from: change.current.id().into(), to: change.pending.id().into(), step }
@@ -60,7 +60,10 @@ pub(crate) fn change_progress(step: membership::CompletedStep) -> ChangeProgress
     match step {
         membership::CompletedStep::None => ChangeProgress::None,
         membership::CompletedStep::Write => ChangeProgress::Write,
-        membership::CompletedStep::Transfer | membership::CompletedStep::Ready => ChangeProgress::Transfer,
+        membership::CompletedStep::Transfer
+        | membership::CompletedStep::Confirm
+        | membership::CompletedStep::Resync
+        | membership::CompletedStep::Ready => ChangeProgress::Transfer,
         membership::CompletedStep::Read | membership::CompletedStep::Gather => ChangeProgress::Read,
         membership::CompletedStep::Switched | membership::CompletedStep::Cleanup => ChangeProgress::Done,
     }

@@ -261,7 +261,7 @@ impl Metrics {
         self.layout_nodes.set(view.layout.nodes().len() as f64);
         self.change_step.set(view.change.as_deref().map_or(0.0, |change| match change.step {
             ChangeStep::Write => 1.0,
-            ChangeStep::Transfer => 2.0,
+            ChangeStep::Transfer | ChangeStep::Confirm | ChangeStep::Resync => 2.0,
             ChangeStep::Read | ChangeStep::Gather => 3.0,
         }));
         for member in view.members.iter().filter(|member| member.node != view.me) {

@@ -53,7 +53,7 @@ impl CatchUp {
         if now - *self.stalled_since.get_or_insert(now) >= MAX_OUTAGE {
             return Err(CliError::failure(format!(
                 "acknowledged writes could be missing without {nodes}, which did not catch up or respond for {} s: \
-                 bring them back, and run the command again",
+                 bring them back, or let their transfers finish, and run the command again",
                 MAX_OUTAGE.as_secs()
             )));
         }

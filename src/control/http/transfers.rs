@@ -35,20 +35,17 @@ fn change_status(
     let mean = MeanPartitionSize::new(view, stats);
     let sources = u64::try_from(change.current.replica_count()).unwrap_or(1).max(1);
     let progress = snapshot.change_progress();
-    let required = match change.step {
-        ChangeStep::Write => CompletedStep::Write,
-        ChangeStep::Transfer if progress.iter().all(|(_, step)| *step >= CompletedStep::Transfer) => {
-            CompletedStep::Ready
-        }
-        ChangeStep::Transfer => CompletedStep::Transfer,
-        ChangeStep::Read => CompletedStep::Read,
-        ChangeStep::Gather => CompletedStep::Gather,
-    };
+    let mut required = CompletedStep::from(change.step);
+    if (ChangeStep::Transfer..ChangeStep::Read).contains(&change.step)
+        && progress.iter().all(|(_, step)| *step >= required)
+    {
+        required = CompletedStep::Ready;
+    }
     let mut nodes = Vec::new();
     for (record, completed) in progress {
         let stats = stats.get(&record.node).map(|node| node.stats).unwrap_or_default();
-        // Gathering mostly compares, so what is left of it says nothing about bytes.
-        let copies_left = stats.transfers_left.filter(|left| *left == 0 || change.step != ChangeStep::Gather);
+        // The later steps mostly compare, so what is left of them says nothing about bytes.
+        let copies_left = stats.transfers_left.filter(|left| *left == 0 || change.step <= ChangeStep::Transfer);
         // Only one old replica sends a partition's data. Transfers from the others merely compare it.
         let left_bytes = copies_left.and_then(|left| mean.estimate_bytes(left.div_ceil(sources)));
         let left_ms = match (left_bytes, stats.transfers_rate) {

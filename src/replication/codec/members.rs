@@ -51,7 +51,7 @@ const _: () = assert!(MAX_NODES * (MAX_RECORD_BYTES + 8) + 2 * MAX_LAYOUT_BYTES 
 const STATES: [MemberState; 4] = [MemberState::Staged, MemberState::Member, MemberState::Leaving, MemberState::Removed];
 const INTENTS: [Intent; 6] =
     [Intent::Stay, Intent::Leave, Intent::Remove, Intent::Replace, Intent::JoinCommitted, Intent::JoinCancelled];
-const STEPS: [CompletedStep; 8] = [
+const STEPS: [CompletedStep; 10] = [
     CompletedStep::None,
     CompletedStep::Write,
     CompletedStep::Transfer,
@@ -60,6 +60,8 @@ const STEPS: [CompletedStep; 8] = [
     CompletedStep::Switched,
     CompletedStep::Cleanup,
     CompletedStep::Gather,
+    CompletedStep::Confirm,
+    CompletedStep::Resync,
 ];
 
 /// Encodes the membership state that a node stores on disk.

@@ -4,6 +4,8 @@
 //! they have gathered enough for the coverage (`coverage.rs`) to have no gap. The consumer has then caught up as
 //! soon as it has read the logs of the witnesses to their ends once more.
 //!
+//! While a layout change transfers data, a barrier covers only the old layout, and the change carries the result over.
+//!
 //! A barrier also makes up for lost logs. Once all replicas have gathered everything, the other logs have the keys.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -97,7 +99,7 @@ pub(super) fn advance(
     let next = |partition: &Partition| first.clone().skip_to(partition.0 + 1).partition();
     let partitions = Vec::from_iter(std::iter::successors(first.partition(), next));
     let mut holders = Holders::new();
-    for layout in cx.state.view.write_layouts() {
+    for layout in cx.state.view.barrier_layouts() {
         holders.extend(partitions.iter().map(|&partition| ((layout.id(), partition), layout.holders(partition))));
     }
     let mut poll = Box::new(Poll {
@@ -128,7 +130,7 @@ impl Poll {
         let view = &*cx.state.view;
         let mut shards = BTreeMap::new();
         for &partition in &self.partitions {
-            let replicas = view.write_layouts().flat_map(|layout| layout.replicas(partition));
+            let replicas = view.barrier_layouts().flat_map(|layout| layout.replicas(partition));
             for node in replicas.filter(|node| self.responsive.contains(node)) {
                 shards.extend(cx.state.peer_core((partition, node)).map(|core| (core, partition)));
             }
@@ -206,13 +208,18 @@ impl Poll {
 
     /// Returns the nodes to wait for, for each partition in which the reader may miss a write. No item is empty.
     fn gaps<'a>(&'a self, state: &'a ShardState, witnesses: &'a BTreeSet<NodeId>) -> impl Iterator<Item = Vec<NodeId>> {
-        let layouts = state.view.write_layouts();
+        // The resync waits for every node of the old layout, so one of them must confirm that it is still to come.
+        let is_old = |node| state.view.has_data(&state.view.layout, node);
+        let is_unconfirmed = state.view.defers_pending_layout()
+            && !is_old(state.view.me)
+            && !self.reports.keys().any(|(node, _)| is_old(*node));
+        let layouts = state.view.barrier_layouts();
         let all = layouts.flat_map(|layout| self.partitions.iter().map(move |partition| (&**layout, *partition)));
         all.filter_map(move |(layout, partition)| {
             let coverage = self.coverage(state);
             let responsive = layout.replicas(partition).filter(|node| self.responsive.contains(node)).count();
             let is_unreadable = layout.id() == state.view.layout.id() && 2 * responsive <= layout.replica_count();
-            let has_gap = is_unreadable || coverage.can_escape(layout, partition, witnesses);
+            let has_gap = is_unreadable || is_unconfirmed || coverage.can_escape(layout, partition, witnesses);
             has_gap.then(|| coverage.culprits(layout, partition, &self.responsive))
         })
     }

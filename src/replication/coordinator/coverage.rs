@@ -64,14 +64,16 @@ impl Coverage<'_> {
     }
 
     /// Returns at least one node to blame for a gap: the holders that are not `responsive`, or else the replicas that
-    /// are still gathering, or else all replicas.
+    /// are still gathering, or else those of the newest layout. A removed node is never coming back, so it is not blamed.
     pub(super) fn culprits(&self, layout: &Layout, partition: Partition, responsive: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let is_absent = |node: &NodeId| !responsive.contains(node) || !self.has_data(layout, *node);
-        let (absent, present): (Vec<_>, Vec<_>) = self.holders(layout, partition).into_iter().partition(is_absent);
+        let holders = self.holders(layout, partition).into_iter().filter(|node| !self.view.is_removed(*node));
+        let (absent, present): (Vec<_>, Vec<_>) = holders.partition(is_absent);
         let is_behind = |replica: &NodeId| !present.iter().all(|node| self.has_gathered(*replica, (partition, *node)));
-        let behind = layout.replicas(partition).filter(is_behind).collect();
-        let blamed = [absent, behind].into_iter().find(|nodes| !nodes.is_empty());
-        blamed.unwrap_or_else(|| layout.replicas(partition).collect())
+        let behind = self.live_replicas(layout, partition).filter(is_behind).collect();
+        let newest = self.view.change.as_ref().map_or(layout, |change| &change.pending);
+        let blamed = [absent, behind, self.live_replicas(newest, partition).collect()];
+        blamed.into_iter().find(|nodes| !nodes.is_empty()).unwrap_or_else(|| vec![self.view.me])
     }
 
     /// Returns the nodes that may have acknowledged a write that some replica lacks.

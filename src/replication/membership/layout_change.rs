@@ -17,6 +17,7 @@ use super::io::MembershipEvent;
 use super::local_table::LocalTable;
 use super::member_table::{CompletedStep, MemberRecord, MemberState, Progress};
 use super::timers::Env;
+use crate::ids::ClusterVersion;
 use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 
 /// The current layout and, during a change, the pending one.
@@ -74,7 +75,8 @@ impl LayoutTracker {
         let completed = layouts.pending_id().map_or(CompletedStep::Switched, |id| progress.completed_for(id));
         let step = match completed {
             CompletedStep::None | CompletedStep::Write => ChangeStep::Write,
-            CompletedStep::Transfer | CompletedStep::Ready => ChangeStep::Transfer,
+            CompletedStep::Transfer => ChangeStep::Transfer,
+            CompletedStep::Confirm | CompletedStep::Resync | CompletedStep::Ready => ChangeStep::Confirm,
             CompletedStep::Read => ChangeStep::Read,
             CompletedStep::Gather | CompletedStep::Switched | CompletedStep::Cleanup => ChangeStep::Gather,
         };
@@ -140,13 +142,7 @@ impl LayoutTracker {
         if self.active.pending_id() != Some(id) || step != self.step || !self.is_up_to_date() {
             return;
         }
-        let completed = match step {
-            ChangeStep::Write => CompletedStep::Write,
-            ChangeStep::Transfer => CompletedStep::Transfer,
-            ChangeStep::Read => CompletedStep::Read,
-            ChangeStep::Gather => CompletedStep::Gather,
-        };
-        self.on_core_done(table, core, completed);
+        self.on_core_done(table, core, step.into());
     }
 
     /// Records that the shard on `core` has completed its cleanup for a layout.
@@ -209,10 +205,12 @@ impl LayoutTracker {
         let step = match self.completed_by_all(table, pending.id()) {
             Some(CompletedStep::None) => ChangeStep::Write,
             Some(CompletedStep::Write) => ChangeStep::Transfer,
-            Some(CompletedStep::Transfer) => {
+            Some(CompletedStep::Transfer) if table.version() >= ClusterVersion::SIXTH => ChangeStep::Confirm,
+            Some(CompletedStep::Confirm) => ChangeStep::Resync,
+            Some(CompletedStep::Transfer | CompletedStep::Resync) => {
                 self.is_dirty |= self.completed < CompletedStep::Ready;
                 self.completed = self.completed.max(CompletedStep::Ready);
-                ChangeStep::Transfer
+                self.step
             }
             Some(CompletedStep::Ready) => ChangeStep::Read,
             Some(CompletedStep::Read) => ChangeStep::Gather,

@@ -131,7 +131,7 @@ impl LocalTable {
         let Progress { layout_id, completed, .. } = progress;
         if completed > previous.completed_for(layout_id)
             && completed < CompletedStep::Switched
-            && completed != CompletedStep::Ready
+            && !(CompletedStep::Confirm..=CompletedStep::Ready).contains(&completed)
         {
             env.report(MembershipEvent::StepCompleted { layout_id, completed });
         }

@@ -8,13 +8,13 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use bytes::BufMut;
-use sloop_wire::codec::put_u64s;
+use sloop_wire::codec::{put_u64s, put_variant};
 use sloop_wire::limits::MAX_NODES;
 use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::types::NodeId;
 
 use crate::ids::ClusterVersion;
-use crate::ring::{Layout, LayoutNode, ReplicationConfig};
+use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 
 /// The state of a node in the cluster. A node only moves forward through these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -56,6 +56,10 @@ pub enum CompletedStep {
     Write,
     /// The member has all data of its partitions in the pending layout.
     Transfer,
+    /// The member's barriers cover the pending layout too. It needs cluster version 6, and so does the next step.
+    Confirm,
+    /// The member has what barriers had gathered on the sources of its transfers.
+    Resync,
     /// The member knows that all transfers are complete, and no longer votes to cancel the change.
     Ready,
     /// The member reads from the replicas of the pending layout.
@@ -68,6 +72,27 @@ pub enum CompletedStep {
     /// layout, and rejects writes to them. The sessions of `streaming/cleanup.rs` and hinted handoff get it there. The
     /// next change does not wait for this step.
     Cleanup,
+}
+
+impl From<ChangeStep> for CompletedStep {
+    fn from(step: ChangeStep) -> CompletedStep {
+        match step {
+            ChangeStep::Write => CompletedStep::Write,
+            ChangeStep::Transfer => CompletedStep::Transfer,
+            ChangeStep::Confirm => CompletedStep::Confirm,
+            ChangeStep::Resync => CompletedStep::Resync,
+            ChangeStep::Read => CompletedStep::Read,
+            ChangeStep::Gather => CompletedStep::Gather,
+        }
+    }
+}
+
+impl CompletedStep {
+    /// All steps, indexed by their number in the digest of the member table. All releases must agree on these numbers.
+    const BY_NUMBER: [CompletedStep; 10] = {
+        use CompletedStep::{Cleanup, Confirm, Gather, None, Read, Ready, Resync, Switched, Transfer, Write};
+        [None, Write, Transfer, Ready, Read, Gather, Switched, Cleanup, Confirm, Resync]
+    };
 }
 
 /// A member's progress in the change to the newest layout that it has persisted.
@@ -304,7 +329,9 @@ impl MemberRecord {
         put_str(out, &self.name);
         out.put_u32_le(self.generation);
         out.put_u128_le(self.data_dir_id);
-        out.put_slice(&[self.state as u8, progress.completed as u8, self.has_data.into()]);
+        out.put_u8(self.state as u8);
+        put_variant(out, &CompletedStep::BY_NUMBER, progress.completed);
+        out.put_u8(self.has_data.into());
         put_u64s(out, &[progress.layout_id.number, progress.layout_id.hash, intent.counter, intent.writer.0]);
         out.put_u8(intent.value as u8);
         out.put_u16_le(progress.cancel_vote.unwrap_or(u16::MAX));

@@ -13,12 +13,11 @@
 //! id or the digest differs from the receiver's, the two nodes exchange their full state over TCP (`push_pull`).
 //!
 //! Operators stage changes in the member table, and a commit turns all of them into one pending layout (`plan`,
-//! `admin`). All members then go through four steps, with a barrier after each:
+//! `admin`). All members then go through the [steps](crate::ring::ChangeStep) of the change, and each waits for all members:
 //!
 //! ```text
-//!                  all members        all members have      all members      the replicas have
-//!         commit   write to it        their partitions      read from it     all earlier writes
-//!   idle ───────▶ Write ─────────▶ Transfer ─────────────▶ Read ─────────▶ Gather ─────────────▶ idle
+//!         commit
+//!   idle ───────▶ Write ──▶ Transfer ──▶ Confirm ──▶ Resync ──▶ Read ──▶ Gather ──▶ idle
 //! ```
 //! Afterwards, each member announces when it has cleaned up the partitions that it no longer holds. Only garbage
 //! collection depends on that. Before the Read step, the members can agree to return to the current layout (`cancel`).

@@ -216,6 +216,9 @@ pub struct Compare {
 pub enum TreeLevel {
     /// The root.
     Root,
+    /// The root, or 0 if the receiver knows that none of its copies has counted towards a quorum of the layout that
+    /// reads use. It needs cluster version 6.
+    CountedRoot,
     /// All [`LEAVES_PER_TREE`] leaves.
     Leaves,
 }
@@ -484,7 +487,7 @@ impl TreeLevel {
     /// Returns the number of digests per partition.
     pub fn digests(self) -> usize {
         match self {
-            TreeLevel::Root => 1,
+            TreeLevel::Root | TreeLevel::CountedRoot => 1,
             TreeLevel::Leaves => LEAVES_PER_TREE,
         }
     }

@@ -51,7 +51,9 @@ impl CutoffMargin {
 /// Returns the root, or all leaves, of each partition's Merkle tree.
 pub(super) fn local_digests(trees: &MerkleTrees, partitions: &[Partition], level: TreeLevel) -> Vec<u64> {
     match level {
-        TreeLevel::Root => partitions.iter().map(|partition| trees.summary(*partition).root).collect(),
+        TreeLevel::Root | TreeLevel::CountedRoot => {
+            partitions.iter().map(|partition| trees.summary(*partition).root).collect()
+        }
         TreeLevel::Leaves => trees.leaves(partitions),
     }
 }
@@ -70,7 +72,7 @@ pub(super) fn rewound_digests(
     let Some(cutoff) = cutoff else { return (all, rewound_by) };
     for (partition, digests) in partitions.iter().zip(all.chunks_mut(level.digests())) {
         let flip = |key: &Key, xor| match level {
-            TreeLevel::Root => digests[0] ^= xor,
+            TreeLevel::Root | TreeLevel::CountedRoot => digests[0] ^= xor,
             TreeLevel::Leaves => digests[usize::from(LeafIndex::of(state.ring, key).0)] ^= xor,
         };
         if let Some(oldest) = state.recent_changes.rewind(*partition, cutoff, state.keys.durable_lsn(), flip) {

@@ -20,7 +20,7 @@ use super::PeerReplica;
 use super::comparison::{compare_request, local_digests, peer_digests};
 use crate::merkle::MerkleTrees;
 use crate::peer::{Gather, Gathered, PeerResponse, PeerResult, Rejection, TreeLevel};
-use crate::ring::{ChangeStep, View};
+use crate::ring::View;
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, Requester, RpcPurpose};
 use crate::state::pending_responses::PendingResponse;
@@ -147,11 +147,13 @@ impl Gathering {
                 due.entry(peer).or_default().push(partition);
             }
         }
+        // The partial copies of new replicas would take as long to compare as a whole store.
+        let level = if state.view.defers_pending_layout() { TreeLevel::CountedRoot } else { TreeLevel::Root };
         for ((node, _), partitions) in due {
             let partitions: Arc<[Partition]> = partitions.into();
-            let roots = local_digests(trees, &partitions, TreeLevel::Root);
+            let roots = local_digests(trees, &partitions, level);
             self.clock += 1;
-            let request = compare_request(&partitions, TreeLevel::Root, &roots, None);
+            let request = compare_request(&partitions, level, &roots, None);
             state.send(node, partitions[0], request, RpcPurpose::Gather(self.clock));
             self.comparisons.insert(self.clock, (partitions, roots));
         }
@@ -229,35 +231,33 @@ impl Gathering {
 
 fn can_gather(state: &ShardState) -> bool {
     // A fallback that is missing a partition tells that to the replicas that gather from it.
-    let lacks = |partition| state.is_missing(partition) && state.view.is_write_replica(state.view.me, partition);
+    let lacks = |partition| state.is_missing(partition) && gathers(state, partition);
     state.view.epoch > 0 && !state.partitions().any(lacks)
 }
 
-/// Returns the other copies of the partitions that this shard replicates.
+/// Returns whether this shard gathers a partition: it is a replica, and does not leave that to its transfers.
+fn gathers(state: &ShardState, partition: Partition) -> bool {
+    let view = &*state.view;
+    if view.defers_pending_layout() {
+        state.is_replica(partition) && !state.has_lost_data()
+    } else {
+        view.is_write_replica(view.me, partition)
+    }
+}
+
+/// Returns the other copies of the partitions that this shard gathers.
 fn find_sources(state: &ShardState) -> BTreeMap<PeerReplica, Source> {
     let view = &*state.view;
     let mut sources = BTreeMap::new();
-    for partition in state.partitions().filter(|partition| view.is_write_replica(view.me, *partition)) {
+    for partition in state.partitions().filter(|partition| gathers(state, *partition)) {
         for node in view.gc_participants(partition).filter(|member| !member.is_removed).map(|member| member.node) {
-            if node != view.me && !is_left_to_transfer(state, (partition, node)) {
+            if node != view.me {
                 let is_replica = view.is_lasting_replica(node, partition);
                 sources.insert((partition, node), Source { is_replica, ..Source::default() });
             }
         }
     }
     sources
-}
-
-/// Returns whether this shard gains the partition, and gets the source's writes by the transfer before it serves reads.
-/// That holds if the transfer has yet to start. It also holds if the source is leaving, because a write that arrives
-/// there later needs a quorum of the new layout without it.
-fn is_left_to_transfer(state: &ShardState, (partition, node): PeerReplica) -> bool {
-    state.view.change.as_ref().is_some_and(|change| {
-        !state.is_readable_replica(partition)
-            && change.pending.is_replica(state.view.me, partition)
-            && change.current.is_replica(node, partition)
-            && (change.step == ChangeStep::Write || !change.pending.is_replica(node, partition))
-    })
 }
 
 #[cfg(test)]

@@ -27,17 +27,19 @@ pub(crate) fn compare(state: &ShardState, compare: &Compare, trees: &MerkleTrees
     }
     // A node that has lost its disk differs from all others until a layout change restores it. It still serves leaf
     // comparisons, which transfers use to copy the writes that it has accepted since the loss.
-    let lacks_data = compare.level == TreeLevel::Root && state.has_lost_data();
+    let lacks_data = compare.level != TreeLevel::Leaves && state.has_lost_data();
     if lacks_data || compare.partitions.iter().any(|partition| state.is_on_other_shard(*partition)) {
         return PeerResponse::Rejected(Rejection::NoData);
     }
-    if compare.level == TreeLevel::Root && !state.hint_wait.is_over() {
+    if compare.level != TreeLevel::Leaves && !state.hint_wait.is_over() {
         return PeerResponse::Rejected(Rejection::Overloaded);
     }
     let (mut local, rewound_by) = rewound_digests(state, trees, &compare.partitions, compare.level, compare.cutoff);
     for (partition, digests) in compare.partitions.iter().zip(local.chunks_mut(compare.level.digests())) {
         if state.missing.contains(*partition) {
             digests[0] = !digests[0];
+        } else if compare.level == TreeLevel::CountedRoot && state.uncounted.contains(partition) {
+            digests[0] = 0;
         }
     }
     let is_match = combine_digests(&local) == compare.digest;

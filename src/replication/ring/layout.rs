@@ -258,12 +258,13 @@ impl Layout {
 }
 
 /// A layout change in progress, as seen by one node. All members move from the current layout to the pending one in
-/// four steps:
+/// six steps:
 ///
 /// ```text
-///   step      (none) ──▶ Write ──▶ Transfer ──▶ Read ──▶ Gather ──▶ (none)
-///   reads     current    current   current      pending  pending    pending
-///   writes    current    both      both         both     both       pending
+///   step      (none) ──▶ Write ──▶ Transfer ──▶ Confirm ──▶ Resync ──▶ Read ──▶ Gather ──▶ (none)
+///   reads     current    current   current      current     current    pending  pending    pending
+///   writes    current    both      both         both        both       both     both       pending
+///   barriers  current    current   current      both        both       both     both       pending
 /// ```
 /// A member enters a step only once it knows that all participants have completed the previous one. The participants
 /// are the nodes of both layouts, except those that the change removes.
@@ -288,6 +289,12 @@ pub enum ChangeStep {
     /// replication factor or the quorums change, or a region loses a replica, the remaining replicas stream from all
     /// current ones too. Completes when all transfers have finished.
     Transfer,
+    /// Barriers cover both layouts from here on. Completes at once. Cluster version 5 has neither this step nor the next,
+    /// and its barriers cover both layouts throughout.
+    Confirm,
+    /// The node copies from the sources of its transfers once more, which gives it what earlier barriers have gathered
+    /// there. Completes when all of these copies have finished.
+    Resync,
     /// Reads use the pending layout. Completes when all reads that started before the step have finished.
     Read,
     /// The old and new replicas of every partition pull what they lack from all participants, and log it. Transfers are

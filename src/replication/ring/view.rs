@@ -162,7 +162,7 @@ impl View {
     pub(crate) fn has_same_placement(&self, other: &View) -> bool {
         let layouts = |view: &View| {
             let change = view.change.as_ref().map(|change| (change.current.id(), change.pending.id(), change.step));
-            (view.epoch > 0, view.layout.id(), change)
+            (view.epoch > 0, view.layout.id(), change, view.defers_pending_layout())
         };
         let member = |member: &Member| (member.node, member.data_dir_id, member.is_removed, member.cores);
         layouts(self) == layouts(other) && self.members.iter().map(member).eq(other.members.iter().map(member))
@@ -193,20 +193,34 @@ impl View {
         self.write_layouts().take(if self.reads_use_newest() { 1 } else { 2 })
     }
 
+    /// Returns whether a barrier may leave the pending layout to the [resync](ChangeStep::Resync) that is still to
+    /// come. Covering it would take as long as the transfers.
+    pub(crate) fn defers_pending_layout(&self) -> bool {
+        self.version >= ClusterVersion::SIXTH
+            && self.change.as_ref().is_some_and(|change| change.step <= ChangeStep::Transfer)
+    }
+
+    /// Returns the layouts whose replicas gather writes for a barrier.
+    pub(crate) fn barrier_layouts(&self) -> impl Iterator<Item = &Arc<Layout>> {
+        self.write_layouts().take(if self.defers_pending_layout() { 1 } else { 2 })
+    }
+
     /// Returns whether the node is a replica of the partition in any layout that writes use.
     pub fn is_write_replica(&self, node: NodeId, partition: Partition) -> bool {
         self.write_layouts().any(|layout| layout.is_replica(node, partition))
     }
 
-    /// Returns whether the node is a replica of the partition in every layout that writes use.
+    /// Returns whether the node is a replica of the partition in every layout that barriers cover.
     pub(crate) fn is_lasting_replica(&self, node: NodeId, partition: Partition) -> bool {
-        self.write_layouts().all(|layout| layout.is_replica(node, partition))
+        self.barrier_layouts().all(|layout| layout.is_replica(node, partition))
     }
 
-    /// Returns a digest on which two nodes agree if they know the same layouts, data directories and cores of `node`.
+    /// Returns a digest on which two nodes agree if they know the same layouts, data directories and cores of `node`, and
+    /// their barriers cover the same layouts.
     pub(crate) fn topology_digest(&self, node: NodeId) -> u64 {
         let mut layouts = Vec::from_iter(self.write_layouts().map(|layout| layout.id().hash));
         layouts.sort_unstable();
+        layouts.extend(self.defers_pending_layout().then_some(self.layout.id().hash));
         let cores = self.member(node).map(|member| [member.cores.count.into(), member.cores.salt]);
         let members = self.members.iter().filter(|member| self.write_layouts().any(|it| it.contains(member.node)));
         let directories = members.map(|member| member.data_dir_id as u64);

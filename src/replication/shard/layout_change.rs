@@ -65,7 +65,8 @@ impl LayoutChangeProgress {
                 }
                 current.is_log_discarded
             }
-            ChangeStep::Transfer | ChangeStep::Gather => has_transferred_all,
+            ChangeStep::Confirm => true,
+            ChangeStep::Transfer | ChangeStep::Resync | ChangeStep::Gather => has_transferred_all,
         };
         if is_complete {
             state.effects.push(Effect::StepCompleted { layout: current.layout, step: current.step });

@@ -114,6 +114,9 @@ pub(crate) struct ShardState {
     pub(crate) sloppy_writes: SloppyWrites,
     pub(crate) recent_changes: RecentChanges,
     pub(crate) missing: MissingPartitions,
+    /// Partitions in which no copy on this node has counted towards a quorum of the layout that reads use: they were
+    /// empty, and this node has since been neither their replica there nor a fallback. Barriers need not gather them.
+    pub(crate) uncounted: BTreeSet<Partition>,
     pub(crate) acceptor_statuses: AcceptorStatuses,
     pub(crate) ballots: Ballots,
     /// Partitions whose replicas have diverged, so that reads ask all replicas and repair them.
@@ -203,6 +206,7 @@ impl ShardState {
             ballots: Ballots::new(seed, proposer),
             acceptor_statuses: AcceptorStatuses::new(config.is_first_boot, &missing),
             missing: MissingPartitions::new(missing),
+            uncounted: BTreeSet::new(),
             divergence: DivergentKeys::default(),
             hedge_budget: HedgeBudget::new(if config.avoids_slow_nodes { config.hedge_percent } else { 0 }),
             throttle: Throttle::new(now.instant, config.background_rate),
@@ -263,6 +267,7 @@ impl ShardState {
         self.peers.set_members(&view.members.iter().map(|member| (member.node, member.rtt)).collect());
         if view.layout.id() != self.view.layout.id() {
             self.sync_proofs.clear(self.now.instant);
+            self.uncounted.retain(|partition| !view.layout.is_replica(view.me, *partition));
         }
         if view.member(view.me).is_some_and(|own| own.is_rolled_back) {
             self.on_rollback();
@@ -318,14 +323,17 @@ impl ShardState {
 
     /// Returns whether a layout change is in its transfer step, and this node must copy the partition from the old
     /// replicas.
+    pub(crate) fn must_transfer(&self, partition: Partition) -> bool {
+        self.must_copy_in(ChangeStep::Transfer, partition)
+    }
+
+    /// Returns whether a layout change is in this step, and this node needs the partition from the old replicas.
     ///
     /// If the change affects N, R, W or a local quorum, the remaining replicas copy too. Otherwise a new read quorum
     /// might lack a write that W of the old replicas acknowledged.
-    pub(crate) fn must_transfer(&self, partition: Partition) -> bool {
+    pub(crate) fn must_copy_in(&self, step: ChangeStep, partition: Partition) -> bool {
         let view = &self.view;
-        let Some(change) = view.change.as_ref().filter(|change| change.step == ChangeStep::Transfer) else {
-            return false;
-        };
+        let Some(change) = view.change.as_ref().filter(|change| change.step == step) else { return false };
         let has_data = self.is_readable_replica(partition);
         change.pending.is_replica(view.me, partition)
             && (!has_data || change.pending.needs_full_transfer(&change.current, partition))
@@ -392,6 +400,9 @@ impl ShardState {
             self.hints.on_dropped(target);
             self.hints.incomplete_partitions.insert(self.ring.partition(&key));
             return None;
+        }
+        if counted {
+            self.uncounted.remove(&self.ring.partition(&key));
         }
         let counted = counted || self.hints.is_counted(target, &key);
         let lsn = self.append_metadata(key.clone(), Mutation::Hint(Hint { target, counted }));

@@ -277,7 +277,7 @@ impl Coverage {
             PeerRequest::Fetch(_) => CoveragePoint::RequestFetch,
             PeerRequest::Forward(_) | PeerRequest::Withdraw { .. } => CoveragePoint::RequestForward,
             PeerRequest::Compare(compare) => match compare.level {
-                TreeLevel::Root => CoveragePoint::RequestCompare,
+                TreeLevel::Root | TreeLevel::CountedRoot => CoveragePoint::RequestCompare,
                 TreeLevel::Leaves => CoveragePoint::RequestLeaves,
             },
             PeerRequest::Pull(_) => CoveragePoint::RequestPull,
@@ -365,7 +365,7 @@ impl Coverage {
     pub(super) fn record_change_step(&mut self, step: ChangeStep) {
         self.hit(match step {
             ChangeStep::Write => CoveragePoint::StepWrite,
-            ChangeStep::Transfer => CoveragePoint::StepTransfer,
+            ChangeStep::Transfer | ChangeStep::Confirm | ChangeStep::Resync => CoveragePoint::StepTransfer,
             ChangeStep::Read | ChangeStep::Gather => CoveragePoint::StepRead,
         });
     }

@@ -54,7 +54,7 @@ pub(super) fn change_layout_during_a_fault(world: &mut World) -> Result<(), Stri
     let is_committed = |world: &World| views(world).all(|view| view.newest_layout_id().number > before);
     world.wait(TIMEOUT, is_committed).ok_or_else(|| format!("no change starts with {outage:?}"))?;
     outage.require_requests(world);
-    if world.cluster.is_changing() {
+    if !has_ended(world, before) {
         for wait in waits {
             outage.require_barrier(world, wait)?;
         }
@@ -62,7 +62,7 @@ pub(super) fn change_layout_during_a_fault(world: &mut World) -> Result<(), Stri
 
     world.cluster.env.network.holds_transfers = false;
     for _ in 0..MAX_BATCHES {
-        if !world.cluster.is_changing() || !world.run(BATCH_INTERVAL) {
+        if has_ended(world, before) || !world.run(BATCH_INTERVAL) {
             break;
         }
         outage.require_requests(world);
@@ -70,10 +70,11 @@ pub(super) fn change_layout_during_a_fault(world: &mut World) -> Result<(), Stri
     if outage.blocks_transfers(world) {
         let member = outage.healthy(world)[0];
         world.operator.cancel_at(member, Duration::ZERO, &mut world.cluster);
-        let _elapsed = world.wait(TIMEOUT, |world| !world.cluster.is_changing());
+        let _elapsed = world.wait(TIMEOUT, |world| has_ended(world, before));
     }
-    if let Some(change) = views(world).find_map(|view| view.change.as_ref()) {
-        return Err(format!("the change is stuck in its {:?} step with {outage:?}", change.step));
+    if !has_ended(world, before) {
+        let steps = Vec::from_iter(views(world).map(|view| view.change.as_ref().map(|change| change.step)));
+        return Err(format!("the change is stuck at {steps:?} with {outage:?}"));
     }
     world.faults().end_all();
     Ok(())
@@ -196,6 +197,11 @@ fn consumer(world: &mut World) -> &mut Consumer {
 
 fn views(world: &World) -> impl Iterator<Item = &View> {
     world.cluster.nodes.iter().filter_map(|node| node.view()).map(|view| &**view)
+}
+
+/// Returns whether all nodes have finished or cancelled the change from the layout with this number.
+fn has_ended(world: &World, before: u64) -> bool {
+    views(world).all(|view| view.write_layouts().all(|layout| layout.id().number > before))
 }
 
 fn newest_layout(world: &World) -> u64 {

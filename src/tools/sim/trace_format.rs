@@ -168,7 +168,7 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
         PeerRequest::Fetch(fetch) => format!("fetch {}", fetch.key),
         PeerRequest::Forward(forwarded) => format!("forward {}", self::request(forwarded)),
         PeerRequest::Compare(compare) => match compare.level {
-            TreeLevel::Root => format!("compare {} partitions", compare.partitions.len()),
+            TreeLevel::Root | TreeLevel::CountedRoot => format!("compare {} partitions", compare.partitions.len()),
             TreeLevel::Leaves => format!("compare the leaves of {} partitions", compare.partitions.len()),
         },
         PeerRequest::Pull(pull) => format!("pull {:?}, {} known", pull.partition, pull.known.len()),
@@ -269,6 +269,8 @@ pub(super) fn membership_event(event: &MembershipEvent) -> String {
                 CompletedStep::None => "knows",
                 CompletedStep::Write => "writes to",
                 CompletedStep::Transfer => "has transferred the data of",
+                CompletedStep::Confirm => "has confirmed the transfers of",
+                CompletedStep::Resync => "has resynced the data of",
                 CompletedStep::Ready => "is ready to read from",
                 CompletedStep::Read => "reads from",
                 CompletedStep::Gather => "has gathered the writes of",

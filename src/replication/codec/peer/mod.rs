@@ -28,6 +28,7 @@
 //! 0x37  hints     partition u16, node u64
 //! 0x38  changes   partition u16, prefix, flags u8 (1 from), [position], max_bytes u32
 //! 0x39  gather    partition u16, barrier u64, topology u64, flags u8 (1 from replicas too)
+//! 0x3a  counted   as compare
 //!
 //! kind  response  body
 //! 0xa0  stored

@@ -42,6 +42,7 @@ const WITHDRAW: u8 = 0x36;
 const COUNT_HINTS: u8 = 0x37;
 const CHANGES: u8 = 0x38;
 const GATHER: u8 = 0x39;
+const COUNTED: u8 = 0x3a;
 
 const READS_USE_LAYOUT: u8 = 1;
 const IS_RESTRICTED: u8 = 2;
@@ -116,6 +117,7 @@ fn request_kind(request: &PeerRequest) -> u8 {
         PeerRequest::Forward(_) => FORWARD,
         PeerRequest::Compare(compare) => match compare.level {
             TreeLevel::Root => COMPARE,
+            TreeLevel::CountedRoot => COUNTED,
             TreeLevel::Leaves => LEAVES,
         },
         PeerRequest::Pull(_) => PULL,
@@ -218,6 +220,7 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
             PeerRequest::Forward(Box::new(get_request(body, kind)?))
         }
         COMPARE => PeerRequest::Compare(get_compare(body, TreeLevel::Root)?),
+        COUNTED => PeerRequest::Compare(get_compare(body, TreeLevel::CountedRoot)?),
         LEAVES => PeerRequest::Compare(get_compare(body, TreeLevel::Leaves)?),
         PULL => PeerRequest::Pull(Box::new(get_pull(body)?)),
         PREPARE => PeerRequest::Vote(get_prepare(body)?),

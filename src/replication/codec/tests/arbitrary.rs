@@ -514,7 +514,7 @@ fn digests() -> BoxedStrategy<Vec<u64>> {
 }
 
 fn repair_request() -> BoxedStrategy<PeerRequest> {
-    let level = prop_oneof![Just(TreeLevel::Root), Just(TreeLevel::Leaves)];
+    let level = prop_oneof![Just(TreeLevel::Root), Just(TreeLevel::CountedRoot), Just(TreeLevel::Leaves)];
     let compare = (prop::collection::btree_set(partition(), 1..20), level, any::<(u64, Option<u64>)>()).prop_map(
         |(partitions, level, (digest, cutoff))| Compare {
             partitions: partitions.into_iter().collect(),

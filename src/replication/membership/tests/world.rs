@@ -524,6 +524,8 @@ impl World {
         let required = match change.step {
             ChangeStep::Write => CompletedStep::None,
             ChangeStep::Transfer => CompletedStep::Write,
+            ChangeStep::Confirm => CompletedStep::Transfer,
+            ChangeStep::Resync => CompletedStep::Confirm,
             ChangeStep::Read => CompletedStep::Ready,
             ChangeStep::Gather => CompletedStep::Read,
         };

@@ -55,7 +55,7 @@ impl Cleanup {
     /// Checks every [`CLEANUP_INTERVAL`] which unowned partitions hold keys.
     pub(crate) fn on_tick(
         &mut self,
-        state: &ShardState,
+        state: &mut ShardState,
         trees: &MerkleTrees,
         in_session: impl Iterator<Item = Partition>,
     ) {
@@ -66,6 +66,12 @@ impl Cleanup {
         self.next_check = state.now.instant + CLEANUP_INTERVAL;
         self.pending.clone_from(&self.unreplicated_partitions);
         self.pending.retain(|partition| trees.summary(*partition).keys > 0);
+        // A copy that has counted may not be in the tree yet, but then its hint is still there.
+        if state.hints.oldest().is_none() {
+            let is_empty =
+                |partition: &&Partition| trees.summary(**partition).keys == 0 && !state.missing.contains(**partition);
+            state.uncounted.extend(self.unreplicated_partitions.iter().filter(is_empty));
+        }
         let now = state.now.instant;
         // A session leaves out the keys that have hints.
         let next_since = state.hints.oldest().unwrap_or(now);

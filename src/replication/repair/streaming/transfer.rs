@@ -5,8 +5,8 @@
 //! layouts. The nearest source sends the data, which is [ingested in bulk](crate::io::ingest), and the others send what
 //! it lacked. Progress is not persisted: after a restart, the Merkle trees show what has already arrived.
 //!
-//! The [last step](ChangeStep::Gather) of a change copies in the same way, but every partition and from all members.
-//! It cannot be cancelled, so a source behind a cut link is copied through a [relay](super::relay).
+//! The [resync](ChangeStep::Resync) repeats these sessions, and the [last step](ChangeStep::Gather) copies every
+//! partition from all members. In both, a source behind a cut link is copied through a [relay](super::relay).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -17,7 +17,7 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::timeouts::PEER_REQUEST_TIMEOUT;
 use sloop_wire::types::{Instant, NodeId};
 
-use super::relay::Relays;
+use super::relay::{Relays, lacks_relay};
 use crate::io::event::FailureReason;
 use crate::limits::SESSION_BACKOFF;
 use crate::merkle::MerkleTrees;
@@ -214,7 +214,8 @@ impl Transfers {
         if self.step != Some((change.pending.id(), change.step)) {
             return change.step == ChangeStep::Read;
         }
-        self.remaining.is_empty()
+        // A change that could not finish its last step stays where it can still be cancelled.
+        self.remaining.is_empty() && !(change.step == ChangeStep::Resync && lacks_relay(state))
     }
 }
 
@@ -224,7 +225,7 @@ pub(crate) fn gathers_on_full_disk(state: &ShardState) -> bool {
 }
 
 fn copies(step: ChangeStep) -> bool {
-    matches!(step, ChangeStep::Transfer | ChangeStep::Gather)
+    matches!(step, ChangeStep::Transfer | ChangeStep::Resync | ChangeStep::Gather)
 }
 
 /// Returns the range of all possible sources of a partition.
@@ -239,7 +240,7 @@ fn sources(state: &ShardState, change: &LayoutChange, partition: Partition) -> V
     let view = &state.view;
     let others = view.members.iter().filter(|member| !member.is_removed && member.node != view.me);
     let others = others.map(|member| (partition, member.node));
-    if state.must_transfer(partition) {
+    if state.must_transfer(partition) || state.must_copy_in(ChangeStep::Resync, partition) {
         others.filter(|(_, node)| change.current.is_replica(*node, partition)).collect()
     } else if change.step == ChangeStep::Gather && view.serves_reads(partition) {
         // Barriers will assume the new W, which a write on a node that is still leaving may not have had.

@@ -52,3 +52,59 @@ fn last_step_copies_through_another_replica_beside_a_cut_link() {
          > stored k at replica3 -> 1",
     );
 }
+
+#[test]
+fn barriers_pass_while_a_dead_node_is_removed() {
+    check(
+        "cluster nodes=4 feed
+         > put k 1 at replica1
+         > consume the feed
+         > kill replica3
+         > wait 5s
+         > put k 2 at replica1 -> written
+         > admin remove replica3 at replica1
+         > hold transfers
+         > admin commit at replica1
+         > put k 3 at replica2 -> written
+         > pass a barrier -> passed
+         > catch up -> passed
+         > step at spare1 -> transfer",
+    );
+}
+
+/// A barrier may bring a write to the old replicas when the new one has long finished its transfer.
+#[test]
+fn new_replica_has_the_later_writes_of_its_sources_before_reads_move() {
+    check(
+        "cluster nodes=4 r=3 w=1 hints=off
+         > admin leave replica3 at replica1
+         > admin commit at replica1 at once
+         > wait until replica2 is at transfer
+         > pause the membership of replica2
+         > wait 200ms
+         > clog replica1 to replica2 replica3 spare1
+         > put k 1 at replica1 -> written
+         > heal
+         > stored k at spare1 -> nothing
+         > resume replica2
+         > wait until spare1 is at read
+         > stored k at spare1 -> 1",
+    );
+}
+
+#[test]
+fn change_that_no_relay_could_finish_can_be_cancelled() {
+    check(
+        "cluster nodes=3 n=1 r=1 w=1
+         > put k 1 at replica1
+         > cut spare1 from spare2
+         > wait 5s
+         > admin zone replica1 a at replica1
+         > admin commit at replica1
+         > wait 5s
+         > step at spare1 -> resync | transfer
+         > admin cancel at replica1
+         > wait 2s
+         > step at spare1 -> no change",
+    );
+}

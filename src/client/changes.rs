@@ -98,7 +98,8 @@ pub struct ChangePage {
     pub waiting_for: Vec<String>,
     /// A number that grows while the nodes work on the proof.
     pub progress: u32,
-    /// Number of nodes that did not respond, or at least 1 while a log has a gap. Later pages report the rest.
+    /// Number of nodes that did not respond, or at least 1 while a log has a gap or a proven page is not at its end.
+    /// Later pages report the rest.
     pub unresponsive: u16,
     /// The [quorum](super::Operation::quorum) with which to get the ordinary keys, or 0 for the default.
     pub quorum: u8,

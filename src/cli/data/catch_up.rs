@@ -36,7 +36,9 @@ impl CatchUp {
         if page.is_proven {
             return Ok(true);
         }
-        if !page.waiting_for.is_empty() {
+        if page.waiting_for.is_empty() {
+            self.stalled_since = None;
+        } else {
             self.wait_for(&sorted_list(page.waiting_for.clone()), page.progress, Instant::now())?;
         }
         Ok(false)

@@ -120,8 +120,8 @@ impl Changes {
                 has_caught_up = true;
                 if page.unresponsive > unresponsive {
                     print_stderr(&format!(
-                        "sloop: note: {} of the nodes did not respond or had a gap in their change log, so some \
-                         changes may come later",
+                        "sloop: note: {} of the nodes did not respond or had a gap in their change log, or writes \
+                         have continued, so some changes may come later",
                         page.unresponsive
                     ));
                 }

@@ -5,11 +5,11 @@
 //!            skipped u8, flags u8 (1 listing, 2 barrier), [flags u8 (1 after), [key]], [barrier], count varint,
 //!            members, checksum u32
 //! barrier  = id u64, polls u8, flags u8 (1 stale, 2 proof, 4 no gap, 8 total)
-//! member   = node u64, generation varint, flags u8 (1 lost, 2 skipped, 4 witness),
-//!            state u8 (0 unknown, 1 at, 2 finished), [position]
+//! member   = node u64, generation varint, flags u8 (1 lost, 2 skipped, 4 witness, 8 target),
+//!            state u8 (0 unknown, 1 at, 2 finished), [position], [position of the target]
 //! position = boot varint, segment varint, offset varint
 //! ```
-//! The partition is that of the listing, or else 0. The checksum covers it too.
+//! The partition is that of the listing, or else 0. The checksum covers it too. A target needs cluster version 6.
 
 use std::collections::BTreeMap;
 
@@ -38,6 +38,7 @@ const IS_TOTAL: u8 = 8;
 const IS_LOST: u8 = 1;
 const IS_SKIPPED: u8 = 2;
 const IS_WITNESS: u8 = 4;
+const HAS_TARGET: u8 = 8;
 
 /// How far a consumer has followed the changes of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,7 +65,7 @@ pub struct Barrier {
     pub polls: u8,
     /// Whether a log was lost after the first poll, so that the barrier cannot make up for it.
     pub is_stale: bool,
-    /// What holds once the logs of the [witnesses](MemberPosition::is_witness) have been read to their ends.
+    /// What holds once the logs of the [witnesses](MemberPosition::is_witness) have been read far enough.
     pub proof: Option<Proof>,
 }
 
@@ -88,14 +89,26 @@ pub struct MemberPosition {
     pub is_lost: bool,
     /// Whether it has missed the part between the cursor's creation and the node's first response.
     pub is_skipped: bool,
-    /// Whether the [`Proof`] relies on this log.
+    /// Whether the [`Proof`] relies on a part of this log that has not been read yet.
     pub is_witness: bool,
+    /// Where that part ends: at the end that the log had when it was first read after the proof.
+    pub target: Option<LogPosition>,
 }
 
 impl MemberPosition {
     /// Returns a position in a log of which nothing was missed.
     pub fn new(generation: u32, state: ReadState) -> MemberPosition {
-        MemberPosition { generation, state, is_lost: false, is_skipped: false, is_witness: false }
+        MemberPosition { generation, state, is_lost: false, is_skipped: false, is_witness: false, target: None }
+    }
+
+    /// Records that a page has been read up to `position`, while the log ended at `end`. A witness is done once it has
+    /// reached its target, however much has been logged since.
+    pub(crate) fn approach_target(&mut self, position: LogPosition, end: Option<LogPosition>) {
+        // After a crash, the keys before the target may have been logged again behind it.
+        let is_valid = |target: &LogPosition| end.is_some_and(|end| end.segment.boot == target.segment.boot);
+        let target = self.target.filter(is_valid).or(end);
+        self.is_witness &= target.is_none_or(|target| position < target);
+        self.target = if self.is_witness { target } else { None };
     }
 
     /// Returns whether the consumer has missed a part of the log.
@@ -157,7 +170,8 @@ impl ChangeCursor {
             bytes.put_u8(
                 flag(member.is_lost, IS_LOST)
                     | flag(member.is_skipped, IS_SKIPPED)
-                    | flag(member.is_witness, IS_WITNESS),
+                    | flag(member.is_witness, IS_WITNESS)
+                    | flag(member.target.is_some(), HAS_TARGET),
             );
             match member.state {
                 ReadState::Unknown => bytes.put_u8(0),
@@ -166,6 +180,9 @@ impl ChangeCursor {
                     position.put(&mut bytes);
                 }
                 ReadState::Finished => bytes.put_u8(2),
+            }
+            if let Some(target) = member.target {
+                target.put(&mut bytes);
             }
         }
         ChangeCursor::seal(self.listing.as_ref().map_or(0, |(partition, _)| partition.0), bytes)
@@ -242,7 +259,7 @@ fn get_member(from: &mut Reader) -> Result<(NodeId, MemberPosition)> {
     let node = NodeId(from.u64("node")?);
     let generation = from.varint("generation")?;
     let generation = u32::try_from(generation).map_err(|_| unknown_tag("generation", generation))?;
-    let flags = from.flags("flags", IS_LOST | IS_SKIPPED | IS_WITNESS)?;
+    let flags = from.flags("flags", IS_LOST | IS_SKIPPED | IS_WITNESS | HAS_TARGET)?;
     let [is_lost, is_skipped, is_witness] = [IS_LOST, IS_SKIPPED, IS_WITNESS].map(|bit| flags & bit != 0);
     let state = match from.u8("state")? {
         0 => ReadState::Unknown,
@@ -250,7 +267,8 @@ fn get_member(from: &mut Reader) -> Result<(NodeId, MemberPosition)> {
         2 => ReadState::Finished,
         tag => return Err(unknown_tag("state", tag)),
     };
-    Ok((node, MemberPosition { generation, state, is_lost, is_skipped, is_witness }))
+    let target = if flags & HAS_TARGET == 0 { None } else { Some(LogPosition::get(from)?) };
+    Ok((node, MemberPosition { generation, state, is_lost, is_skipped, is_witness, target }))
 }
 
 #[cfg(test)]
@@ -280,9 +298,24 @@ mod tests {
         let mut cursor = cursor();
         let proof = Some(Proof { has_no_gap: true, is_total: false });
         cursor.barrier = Some(Barrier { id: 9, polls: 2, is_stale: true, proof });
-        let member = MemberPosition { is_skipped: true, is_witness: true, ..cursor.members[&NodeId(2)] };
+        let target = Some(LogPosition { offset: 700, ..LogPosition::default() });
+        let member = MemberPosition { is_skipped: true, is_witness: true, target, ..cursor.members[&NodeId(2)] };
         cursor.members.insert(NodeId(2), member);
         assert_eq!(ChangeCursor::decode(&cursor.encode(CLUSTER, b""), CLUSTER, b""), Ok(cursor));
+    }
+
+    #[test]
+    fn witness_is_read_only_to_its_first_end_unless_it_has_restarted() {
+        let at = |(boot, offset)| LogPosition { segment: SegmentName { boot, index: 1 }, offset };
+        let pages_needed = |pages: &[[(u64, u64); 2]]| {
+            let mut member = MemberPosition { is_witness: true, ..MemberPosition::new(0, ReadState::Unknown) };
+            pages.iter().position(|[position, end]| {
+                member.approach_target(at(*position), Some(at(*end)));
+                !member.is_witness
+            })
+        };
+        assert_eq!(pages_needed(&[[(1, 10), (1, 30)], [(1, 20), (1, 60)], [(1, 30), (1, 90)]]), Some(2));
+        assert_eq!(pages_needed(&[[(1, 10), (1, 30)], [(2, 5), (2, 20)], [(2, 20), (2, 90)]]), Some(2));
     }
 
     #[test]

@@ -62,6 +62,15 @@ pub struct LogPage {
     pub blocks: Vec<LogBlock>,
     /// Whether the log continues after the last block.
     pub has_more: bool,
+    /// If it does, the position at which it ends. This needs cluster version 6.
+    pub end: Option<LogPosition>,
+}
+
+impl LogPage {
+    /// Returns the position at which the log ended when the page was read, if that is known.
+    pub fn log_end(&self) -> Option<LogPosition> {
+        if self.has_more { self.end } else { Some(self.blocks.last().map_or(self.start, |last| last.end)) }
+    }
 }
 
 /// The matching keys of a few consecutive group commits.

@@ -10,6 +10,7 @@ use crate::peer::{Gather, Gathered};
 
 const IS_LOST: u8 = 1;
 const HAS_MORE: u8 = 2;
+const HAS_END: u8 = 4;
 
 const MIN_BLOCK_BYTES: usize = 8 + 3 + 4;
 
@@ -28,8 +29,11 @@ pub(super) fn get_log_query(from: &mut Reader) -> Result<LogQuery> {
 }
 
 pub(super) fn put_log_page(out: &mut BytesMut, page: &LogPage) {
-    out.put_u8(flag(page.is_lost, IS_LOST) | flag(page.has_more, HAS_MORE));
+    out.put_u8(flag(page.is_lost, IS_LOST) | flag(page.has_more, HAS_MORE) | flag(page.end.is_some(), HAS_END));
     page.start.put(out);
+    if let Some(end) = page.end {
+        end.put(out);
+    }
     put_list(out, page.blocks.iter(), |out, block| {
         out.put_u64_le(block.time.0);
         block.end.put(out);
@@ -38,8 +42,9 @@ pub(super) fn put_log_page(out: &mut BytesMut, page: &LogPage) {
 }
 
 pub(super) fn get_log_page(from: &mut Reader) -> Result<LogPage> {
-    let flags = from.flags("flags", IS_LOST | HAS_MORE)?;
+    let flags = from.flags("flags", IS_LOST | HAS_MORE | HAS_END)?;
     let start = LogPosition::get(from)?;
+    let end = if flags & HAS_END == 0 { None } else { Some(LogPosition::get(from)?) };
     let blocks = from.list("blocks", UNLIMITED, MIN_BLOCK_BYTES, |from| {
         Ok(LogBlock {
             time: WallTime(from.u64("time")?),
@@ -47,7 +52,7 @@ pub(super) fn get_log_page(from: &mut Reader) -> Result<LogPage> {
             keys: from.list("keys", UNLIMITED, 3, Reader::key)?,
         })
     })?;
-    Ok(LogPage { is_lost: flags & IS_LOST != 0, start, blocks, has_more: flags & HAS_MORE != 0 })
+    Ok(LogPage { is_lost: flags & IS_LOST != 0, start, blocks, has_more: flags & HAS_MORE != 0, end })
 }
 
 pub(super) fn put_gather(out: &mut BytesMut, gather: &Gather) {

@@ -1,8 +1,8 @@
 //! Finds out whether a consumer has every write that was acknowledged before it asked (docs/internals/changes.md).
 //!
-//! The question is a *barrier* in the cursor. Each request that reaches the ends of the logs polls the shards, until
-//! they have gathered enough for the coverage (`coverage.rs`) to have no gap. The consumer has then caught up as
-//! soon as it has read the logs of the witnesses to their ends once more.
+//! The question is a *barrier* in the cursor. Each request polls the shards, until they have gathered enough for the
+//! coverage (`coverage.rs`) to have no gap. The consumer has then caught up as soon as it has read the log of each
+//! witness up to the end that it has next. These ends stay in the cursor, because under load the logs outrun a reader.
 //!
 //! While a layout change transfers data, a barrier covers only the old layout, and the change carries the result over.
 //!
@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_hedging::peers::PeerCore;
-use sloop_wire::message::CatchUpStatus;
+use sloop_wire::message::{CatchUpStatus, ChangedKeys};
 use sloop_wire::pager::Cursor;
 use sloop_wire::ring::Partition;
 use sloop_wire::timeouts::CHANGE_READ_TIMEOUT;
@@ -29,7 +29,7 @@ use crate::state::verdict::Verdict;
 /// up for lost logs.
 const MAX_PATIENT_POLLS: u8 = 20;
 
-/// What follows a page that has reached the ends of the logs.
+/// What follows a page.
 #[derive(Debug)]
 pub(super) enum Step {
     /// The reply has this status.
@@ -59,18 +59,19 @@ fn new_barrier(cx: &mut RequestContext) -> Barrier {
     Barrier { id: cx.state.new_barrier_id(), polls: 0, is_stale: false, proof: None }
 }
 
-/// Continues the cursor's barrier, or starts one. The `responsive` members' logs have just been read to their ends.
+/// Continues the cursor's barrier, or starts one. The `responsive` members' logs have just been read for `page`.
 pub(super) fn advance(
     cx: &mut RequestContext,
     cursor: &mut ChangeCursor,
     prefix: &[u8],
     responsive: BTreeSet<NodeId>,
-    has_all_logs: bool,
+    page: &ChangedKeys,
 ) -> Step {
+    let has_all_logs = page.unresponsive == 0;
     let mut barrier = cursor.barrier.take().unwrap_or_else(|| new_barrier(cx));
     let mut unread = Vec::new();
     for (node, member) in &mut cursor.members {
-        member.is_witness &= barrier.proof.is_some() && !responsive.contains(node);
+        member.is_witness &= barrier.proof.is_some();
         if member.is_witness {
             unread.push(*node);
         }
@@ -78,6 +79,9 @@ pub(super) fn advance(
     // Under load, most pages may lack some log, so only a witness that is unreachable calls for another proof.
     if !unread.is_empty() && unread.iter().all(|node| is_reachable(cx.state, *node)) {
         cursor.barrier = Some(barrier);
+        if unread.iter().any(|node| responsive.contains(node)) {
+            return Step::Reply(CatchUpStatus::default());
+        }
         let waiting_for = unread.into_iter().map(|node| cx.state.view.node_name(node)).collect();
         return Step::Reply(CatchUpStatus { waiting_for, ..CatchUpStatus::default() });
     }
@@ -115,7 +119,7 @@ pub(super) fn advance(
     let witnesses = poll.witnesses(cx.state, cursor, false);
     // Without logs, only a poll shows that the others are there, and that this node's layout is current.
     let has_heard = !cursor.members.is_empty() || cx.state.view.members.len() == 1;
-    if has_heard && !cursor.has_losses() && poll.gaps(cx.state, &witnesses).next().is_none() {
+    if has_heard && !page.has_more && !cursor.has_losses() && poll.gaps(cx.state, &witnesses).next().is_none() {
         return Step::Reply(CatchUpStatus { is_done: true, ..CatchUpStatus::default() });
     }
     poll.start(cx, barrier.id, barrier.polls > 0 || cursor.has_losses() || (has_heard && !has_all_logs));
@@ -181,6 +185,7 @@ impl Poll {
         }
         for (node, member) in &mut cursor.members {
             member.is_witness = witnesses.contains(node) && member.is_being_read();
+            member.target = None;
         }
         cursor.barrier = Some(Barrier { proof: Some(Proof { has_no_gap, is_total }), ..barrier });
         (status, true)

@@ -5,7 +5,7 @@
 //! logged it sees it. A minority of the logs may therefore be *lost*, and the cursor counts those that are.
 //!
 //! A cursor that starts with the existing keys first takes the ends of the logs, and then lists one page per request.
-//! A page that reaches the ends of the logs continues in `catch_up.rs` on request, or if a log was lost.
+//! A page continues in `catch_up.rs` on request, or if a log was lost and the page reaches the ends of all logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +20,7 @@ use sloop_wire::types::NodeId;
 use super::catch_up::{self, Poll, Step};
 use super::context::{Progress, RequestContext};
 use crate::changes::{ChangeCursor, LogPage, LogPosition, LogQuery, MemberPosition, ReadState};
+use crate::ids::ClusterVersion;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult};
 use crate::quorum::Quorums;
 use crate::ring::{Standing, View};
@@ -224,10 +225,9 @@ impl PendingChanges {
 
     /// Replies with a page, unless the cursor's barrier needs a poll first.
     fn catch_up(&mut self, cx: &mut RequestContext, mut page: ChangedKeys, responsive: BTreeSet<NodeId>) -> Progress {
-        let has_all_logs = page.unresponsive == 0;
-        let is_wanted = self.request.is_catching_up() || (has_all_logs && self.cursor.has_losses());
-        if is_wanted && !page.has_more {
-            match catch_up::advance(cx, &mut self.cursor, &self.request.prefix, responsive, has_all_logs) {
+        let is_wanted = self.request.is_catching_up() || (page.is_complete() && self.cursor.has_losses());
+        if is_wanted && self.cursor.listing.is_none() {
+            match catch_up::advance(cx, &mut self.cursor, &self.request.prefix, responsive, &page) {
                 Step::Reply(status) => page.catch_up = Some(status),
                 Step::Poll(poll) => {
                     self.poll = Some((page, poll));
@@ -243,7 +243,8 @@ impl PendingChanges {
         let Some((page, poll)) = self.poll.take_if(|(_, poll)| poll.is_over(cx.now())) else {
             return Progress::Pending;
         };
-        let (status, has_more) = poll.finish(cx.state, &mut self.cursor);
+        let (status, has_proof) = poll.finish(cx.state, &mut self.cursor);
+        let has_more = has_proof || page.has_more;
         cx.reply(Ok(self.make_reply(cx.state, ChangedKeys { has_more, catch_up: Some(status), ..page })));
         Progress::Done
     }
@@ -256,14 +257,17 @@ impl PendingChanges {
         // All pages end where the earliest full one does, so that the reports of a write share a page.
         let full_pages = self.pages.values().filter(|page| page.has_more);
         let cutoff = full_pages.filter_map(|page| Some(page.blocks.last()?.time)).min();
+        let has_targets = view.version >= ClusterVersion::SIXTH;
         let mut keys = Vec::new();
         let mut has_more = false;
         let mut has_new_loss = false;
         let mut voids_proof = false;
         for (node, member) in &mut self.cursor.members {
-            let Some(LogPage { is_lost, start, mut blocks, has_more: is_full }) = self.pages.remove(node) else {
+            let Some(page) = self.pages.remove(node) else {
                 continue;
             };
+            let log_end = page.log_end();
+            let LogPage { is_lost, start, mut blocks, has_more: is_full, .. } = page;
             let last = blocks.iter().rposition(|block| cutoff.is_none_or(|cutoff| block.time <= cutoff));
             let count = last.map_or(0, |last| last + 1);
             let is_at_end = !is_full && count == blocks.len();
@@ -274,11 +278,10 @@ impl PendingChanges {
             member.is_skipped |= is_skipped;
             has_new_loss |= is_lost || is_skipped;
             voids_proof |= is_lost && member.is_witness;
-            member.state = if is_at_end && self.leavers.contains(node) {
-                ReadState::Finished
-            } else {
-                ReadState::At(blocks.last().map_or(start, |block| block.end))
-            };
+            let position = blocks.last().map_or(start, |block| block.end);
+            member.approach_target(position, if is_at_end || has_targets { log_end } else { None });
+            let has_ended = is_at_end && self.leavers.contains(node);
+            member.state = if has_ended { ReadState::Finished } else { ReadState::At(position) };
             keys.extend(blocks.into_iter().flat_map(|block| block.keys));
         }
         // A node may be removed only while its keys keep a majority, so its log counts once it has left the layout.
@@ -324,10 +327,13 @@ impl PendingChanges {
 
     /// Completes a page with the cursor, the quorum and, if the consumer has asked for it, the status.
     fn make_reply(&self, state: &ShardState, page: ChangedKeys) -> Reply {
+        // A client looks at the status only when there is no more, which under load may be never.
+        let stops_early = page.has_more && page.catch_up.as_ref().is_some_and(|status| status.is_done);
         Reply::Changes(ChangedKeys {
+            has_more: page.has_more && !stops_early,
             cursor: self.cursor.encode(state.view.cluster, &self.request.prefix),
             // No page is complete until the other logs have made up for a lost one.
-            unresponsive: page.unresponsive.max(self.cursor.has_losses().into()),
+            unresponsive: page.unresponsive.max((stops_early || self.cursor.has_losses()).into()),
             quorum: read_quorum(state.quorums),
             catch_up: self.request.is_catching_up().then(|| page.catch_up.unwrap_or_default()),
             ..page

@@ -5,7 +5,7 @@ use sloop_wire::types::{ActorId, Key};
 use super::Shard;
 use crate::causality::VersionSet;
 use crate::changes::LogPage;
-use crate::ids::{LoadId, Lsn, ScanId};
+use crate::ids::{ClusterVersion, LoadId, Lsn, ScanId};
 use crate::io::{LoadResult, ScanResult, Unreadable};
 use crate::limits::MAX_RESUMED_BYTES;
 use crate::paxos::{Paxos, acceptor};
@@ -202,8 +202,13 @@ impl Shard {
     }
 
     /// Routes a page of the change log to its continuation.
-    pub(super) fn on_change_log_read(&mut self, id: ScanId, page: Option<Box<LogPage>>) {
+    pub(super) fn on_change_log_read(&mut self, id: ScanId, mut page: Option<Box<LogPage>>) {
         let view = &self.state.view;
+        if view.version < ClusterVersion::SIXTH
+            && let Some(page) = &mut page
+        {
+            page.end = None;
+        }
         let response = match view.record(view.me) {
             Some(record) => PeerResponse::Changes { generation: record.generation, page },
             None => PeerResponse::Rejected(Rejection::NoData),

@@ -388,6 +388,7 @@ impl<F: SegmentFiles> ChangeLog<F> {
         if page.blocks.last().map_or(page.start, |last| last.end) != position {
             page.blocks.push(LogBlock { time: last_time.unwrap_or_default(), end: position, keys: Vec::new() });
         }
-        Ok(LogPage { has_more: position < end, ..page })
+        let has_more = position < end;
+        Ok(LogPage { has_more, end: has_more.then_some(end), ..page })
     }
 }

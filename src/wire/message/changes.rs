@@ -58,7 +58,8 @@ pub struct ChangedKeys {
     pub cursor: String,
     /// Whether further keys are ready, so that the next request need not wait.
     pub has_more: bool,
-    /// Number of members whose log could not be read, or at least 1 while a log is lost. A later reply has their keys.
+    /// Number of members whose log could not be read. It is at least 1 while a log is lost, and if the consumer has
+    /// caught up before the ends of the logs. A later reply has the remaining keys.
     pub unresponsive: u16,
     /// The quorum that the gets of ordinary keys need: a majority, or 0 if the cluster's default will do.
     pub quorum: u8,

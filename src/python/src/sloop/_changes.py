@@ -141,6 +141,7 @@ class BaseChanges:
         """Raises if an iterator that is meant to end has been waiting for too long."""
         status = self._latest.catch_up
         if self._follow or status is None or not status.waiting_for:
+            self._progress = -1
             return
         now, has_advanced = monotonic(), status.progress > self._progress
         if status.progress >= self._progress or now >= self._progress_seen_at + RESTART_DELAY:

@@ -49,8 +49,8 @@
 //! 0xaf  outbid    ballot
 //! 0xc0  backlog   hints u64
 //! 0xc1  promise   upper bound on the time u64, flags u8 (1 present), [versions]
-//! 0xc2  changes   generation u32, flags u8 (1 has a log), [flags u8 (1 lost, 2 more), position, count u32,
-//!                 blocks (time u64, position, count u32, keys)]
+//! 0xc2  changes   generation u32, flags u8 (1 has a log), [flags u8 (1 lost, 2 more, 4 end), position, [position],
+//!                 count u32, blocks (time u64, position, count u32, keys)]
 //! 0xc3  gathered  nodes (fallbacks), nodes (replicas), copies u32
 //! 0xff  error     the request was not understood, and had no effect
 //!

@@ -780,7 +780,7 @@ fn log_position(offset: u64) -> LogPosition {
 
 fn log_page() -> LogPage {
     let block = LogBlock { time: WallTime(1_728_000_000_000), end: log_position(340), keys: vec![key("cart:17")] };
-    LogPage { is_lost: true, start: log_position(300), blocks: vec![block], has_more: true }
+    LogPage { is_lost: true, start: log_position(300), blocks: vec![block], has_more: true, end: None }
 }
 
 fn samples() -> Vec<Sample> {

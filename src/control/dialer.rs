@@ -344,6 +344,7 @@ mod tests {
                 members,
                 clock: ClusterClock::default(),
                 cleaned_up: None,
+                outgrown: [].into(),
                 cluster: testing::CLUSTER,
                 records: Arc::default(),
             })

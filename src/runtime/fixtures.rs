@@ -234,6 +234,7 @@ pub(super) fn view(others: &[(&str, SocketAddr, ShardMap)]) -> Arc<View> {
         members,
         clock: ClusterClock::default(),
         cleaned_up: None,
+        outgrown: [].into(),
         cluster: ClusterId(0),
         records: Arc::default(),
     })

@@ -102,6 +102,7 @@ impl Backend {
                     members,
                     clock: ClusterClock::default(),
                     cleaned_up: None,
+                    outgrown: [].into(),
                     cluster: self.cluster,
                     records: Arc::default(),
                 }

@@ -2,14 +2,15 @@
 //!
 //! ```text
 //! text     = partition in decimal, ".", base64url of: format u8 (1), cluster u64, hash of the prefix u64, replicas u8,
-//!            skipped u8, flags u8 (1 listing, 2 barrier), [flags u8 (1 after), [key]], [barrier], count varint,
-//!            members, checksum u32
+//!            skipped u8, flags u8 (1 listing, 2 barrier, 4 layout), [flags u8 (1 after), [key]], [barrier],
+//!            [layout varint], count varint, members, checksum u32
 //! barrier  = id u64, polls u8, flags u8 (1 stale, 2 proof, 4 no gap, 8 total)
 //! member   = node u64, generation varint, flags u8 (1 lost, 2 skipped, 4 witness, 8 target),
 //!            state u8 (0 unknown, 1 at, 2 finished), [position], [position of the target]
 //! position = boot varint, segment varint, offset varint
 //! ```
-//! The partition is that of the listing, or else 0. The checksum covers it too. A target needs cluster version 6.
+//! The partition is that of the listing, or else 0. The checksum covers it too. A layout and a target need cluster
+//! version 6.
 
 use std::collections::BTreeMap;
 
@@ -29,6 +30,7 @@ const MIN_MEMBER_BYTES: usize = 11;
 
 const HAS_LISTING: u8 = 1;
 const HAS_BARRIER: u8 = 2;
+const HAS_LAYOUT: u8 = 4;
 
 const IS_STALE: u8 = 1;
 const HAS_PROOF: u8 = 2;
@@ -45,8 +47,10 @@ const HAS_TARGET: u8 = 8;
 pub struct ChangeCursor {
     /// While the existing keys are being listed: the partition, and the key after which it continues.
     pub listing: Option<(Partition, Option<Key>)>,
-    /// The lowest number of replicas that the cluster has been seen to have since the last complete page.
+    /// The lowest number of replicas that the cluster has had since the last complete page.
     pub replicas: u8,
+    /// The number of the oldest layout that was in use at that page.
+    pub layout: Option<u64>,
     /// Until the first complete page: the highest number of a partition's replicas that were [`ReadState::Unknown`].
     pub skipped: u8,
     /// An entry for each record of the member table, including those of removed nodes. A cursor that only waits for a
@@ -154,7 +158,11 @@ impl ChangeCursor {
         bytes.put_u64_le(fold(cluster));
         bytes.put_u64_le(seahash::hash(prefix));
         bytes.extend([self.replicas, self.skipped]);
-        bytes.put_u8(flag(self.listing.is_some(), HAS_LISTING) | flag(self.barrier.is_some(), HAS_BARRIER));
+        bytes.put_u8(
+            flag(self.listing.is_some(), HAS_LISTING)
+                | flag(self.barrier.is_some(), HAS_BARRIER)
+                | flag(self.layout.is_some(), HAS_LAYOUT),
+        );
         if let Some((_, after)) = &self.listing {
             put_option(&mut bytes, after.as_ref(), put_key);
         }
@@ -162,6 +170,9 @@ impl ChangeCursor {
             let proof = proof.map(|it| HAS_PROOF | flag(it.has_no_gap, HAS_NO_GAP) | flag(it.is_total, IS_TOTAL));
             bytes.put_u64_le(id);
             bytes.extend([polls, flag(is_stale, IS_STALE) | proof.unwrap_or(0)]);
+        }
+        if let Some(layout) = self.layout {
+            put_varint(&mut bytes, layout);
         }
         put_varint(&mut bytes, self.members.len() as u64);
         for (node, member) in &self.members {
@@ -239,13 +250,14 @@ fn get_cursor(partition: Partition, from: &mut Reader) -> Result<(u64, u64, Chan
     }
     let (cluster, prefix) = (from.u64("cluster")?, from.u64("prefix")?);
     let [replicas, skipped] = from.array("replicas")?;
-    let flags = from.flags("flags", HAS_LISTING | HAS_BARRIER)?;
+    let flags = from.flags("flags", HAS_LISTING | HAS_BARRIER | HAS_LAYOUT)?;
     let listing = if flags & HAS_LISTING == 0 { None } else { Some((partition, from.option("after", Reader::key)?)) };
     let barrier = if flags & HAS_BARRIER == 0 { None } else { Some(get_barrier(from)?) };
+    let layout = if flags & HAS_LAYOUT == 0 { None } else { Some(from.varint("layout")?) };
     let count = from.varint_count("members", MAX_NODES, MIN_MEMBER_BYTES)?;
     let members = (0..count).map(|_| get_member(from)).collect::<Result<_>>()?;
     from.finish()?;
-    Ok((cluster, prefix, ChangeCursor { listing, replicas, skipped, members, barrier }))
+    Ok((cluster, prefix, ChangeCursor { listing, replicas, layout, skipped, members, barrier }))
 }
 
 fn get_barrier(from: &mut Reader) -> Result<Barrier> {
@@ -287,6 +299,7 @@ mod tests {
         ChangeCursor {
             listing,
             replicas: 3,
+            layout: None,
             skipped: 1,
             members: (1..).zip(states).map(member).collect(),
             barrier: None,
@@ -298,6 +311,7 @@ mod tests {
         let mut cursor = cursor();
         let proof = Some(Proof { has_no_gap: true, is_total: false });
         cursor.barrier = Some(Barrier { id: 9, polls: 2, is_stale: true, proof });
+        cursor.layout = Some(300);
         let target = Some(LogPosition { offset: 700, ..LogPosition::default() });
         let member = MemberPosition { is_skipped: true, is_witness: true, target, ..cursor.members[&NodeId(2)] };
         cursor.members.insert(NodeId(2), member);

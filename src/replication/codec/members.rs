@@ -5,7 +5,7 @@
 //! state     = cluster u128 (0 for none)  [context key u128, with a cluster]  partitions u16  members
 //!             count u32, nodes that are up (u64 each)  current layout  pending layout
 //! members   = cluster version u16  staged replication (counter u64, writer u64, 0 u8 | 1 u8, n u8, r u8, w u8)
-//!             count u32, records
+//!             count u32, records  from version 6: count u32, outgrown layouts (replicas u8, number u64)
 //! record    = name text16  generation u32  data directory id u128  state u8
 //!             intent (counter u64, writer u64, u8)
 //!             progress (number u64, hash u64, step u8, cancel vote u16 (0 for none))  has data u8  min version u16
@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 use sloop_wire::codec::{Reader, Result, put_list, put_option, put_text, put_u64s, put_variant, unknown_tag};
-use sloop_wire::limits::{MAX_NODE_NAME_BYTES, MAX_NODES, MAX_WEIGHT, MAX_ZONE_BYTES};
+use sloop_wire::limits::{MAX_NODE_NAME_BYTES, MAX_NODES, MAX_REPLICATION_FACTOR, MAX_WEIGHT, MAX_ZONE_BYTES};
 use sloop_wire::ring::ShardMap;
 use sloop_wire::ring_map::{get_address, get_layout_id, put_address, put_layout_id};
 use sloop_wire::types::{ClusterId, NodeId};
@@ -45,7 +45,7 @@ pub const MAX_MESSAGE_BYTES: usize = 6 * 1024 * 1024;
 const MIN_RECORD_BYTES: usize = 2 + 4 + 16 + 1 + 17 + 19 + 3 + 18 + 20 + 20 + 14 + 12 + 40;
 const MAX_RECORD_BYTES: usize = MIN_RECORD_BYTES + MAX_NODE_NAME_BYTES + MAX_ZONE_BYTES + 2 * 12;
 
-const _: () = assert!(MAX_NODES * (MAX_RECORD_BYTES + 8) + 2 * MAX_LAYOUT_BYTES + 128 <= MAX_MESSAGE_BYTES);
+const _: () = assert!(MAX_NODES * (MAX_RECORD_BYTES + 8) + 2 * MAX_LAYOUT_BYTES + 512 <= MAX_MESSAGE_BYTES);
 
 // Enum variants are encoded as their index in these lists.
 const STATES: [MemberState; 4] = [MemberState::Staged, MemberState::Member, MemberState::Leaving, MemberState::Removed];
@@ -142,12 +142,22 @@ fn put_members(out: &mut BytesMut, members: &MemberTable) {
     out.put_u16_le(members.version.0);
     put_register(out, &members.replication, |out, staged| put_option(out, *staged, put_replication));
     put_list(out, members.iter(), put_record);
+    if members.version >= ClusterVersion::SIXTH {
+        put_list(out, members.outgrown.iter(), |out, (replicas, layout)| {
+            out.put_u8(*replicas);
+            out.put_u64_le(*layout);
+        });
+    }
 }
 
 fn get_members(from: &mut Reader, version: ClusterVersion) -> Result<MemberTable> {
     let replication = get_register(from, "replication", |from| from.option("replication", get_replication))?;
     replication.value.map_or(Ok(()), ReplicationConfig::validate)?;
     let mut members: MemberTable = from.list("members", MAX_NODES, MIN_RECORD_BYTES, get_record)?;
+    if version >= ClusterVersion::SIXTH {
+        let get_entry = |from: &mut Reader| Ok((from.u8("replicas")?, from.u64("layout")?));
+        members.outgrown = from.list("outgrown layouts", MAX_REPLICATION_FACTOR.into(), 9, get_entry)?;
+    }
     members.replication = replication;
     members.version = version;
     Ok(members)

@@ -19,7 +19,7 @@ use sloop_wire::types::{Instant, NodeId};
 
 use super::context::RequestContext;
 use super::coverage::{Coverage, Holders};
-use crate::changes::{Barrier, ChangeCursor, Proof};
+use crate::changes::{Barrier, ChangeCursor, Proof, ReadState};
 use crate::peer::{Gather, Gathered, PeerRequest, PeerResponse, PeerResult};
 use crate::state::ShardState;
 use crate::state::continuations::RequestRpc;
@@ -208,7 +208,13 @@ impl Poll {
             return BTreeSet::new();
         }
         let is_whole = |node: &NodeId| ignores_losses || cursor.members.get(node).is_some_and(|log| !log.has_loss());
-        self.responsive.iter().copied().filter(is_whole).collect()
+        let witnesses: BTreeSet<NodeId> = self.responsive.iter().copied().filter(is_whole).collect();
+        // Likewise, only the replicas of an earlier layout have logged the writes that have moved since.
+        let has_moved = cursor.layout.is_some_and(|layout| layout < state.view.layout.id().number);
+        let unread = cursor.members.iter().filter(|(node, log)| {
+            !witnesses.contains(node) && (log.state != ReadState::Finished || (log.is_lost && !ignores_losses))
+        });
+        if has_moved && unread.count() > usize::from(cursor.replicas / 2) { BTreeSet::new() } else { witnesses }
     }
 
     /// Returns the nodes to wait for, for each partition in which the reader may miss a write. No item is empty.

@@ -285,7 +285,13 @@ impl PendingChanges {
             keys.extend(blocks.into_iter().flat_map(|block| block.keys));
         }
         // A node may be removed only while its keys keep a majority, so its log counts once it has left the layout.
-        let lost = self.cursor.members.iter().filter(|(node, member)| member.is_lost && !is_dead_replica(view, **node));
+        // That says nothing about the writes of a time with fewer replicas.
+        let has_grown = self.cursor.replicas < replica_count(view);
+        let lost = self
+            .cursor
+            .members
+            .iter()
+            .filter(|(node, member)| member.is_lost && (has_grown || !is_dead_replica(view, **node)));
         if lost.count() + usize::from(self.cursor.skipped) > usize::from(self.cursor.replicas / 2) {
             return Err(if is_first_page(&self.request) { too_few_logs } else { ServerError::CursorExpired });
         }
@@ -294,6 +300,7 @@ impl PendingChanges {
         }
         if !has_more && unresponsive == 0 && !self.cursor.has_losses() {
             self.cursor.replicas = replica_count(view);
+            self.cursor.layout = oldest_layout(view);
             self.cursor.forget_losses();
         }
         if self.request.cursor.is_empty() {
@@ -351,7 +358,18 @@ fn new_cursor(view: &View) -> ChangeCursor {
         let state = if record.standing == Standing::Removed { ReadState::Finished } else { ReadState::Unknown };
         (record.node, MemberPosition::new(record.generation, state))
     });
-    ChangeCursor { listing: None, replicas: u8::MAX, skipped: 0, members: members.collect(), barrier: None }
+    ChangeCursor {
+        replicas: u8::MAX,
+        layout: oldest_layout(view),
+        members: members.collect(),
+        ..ChangeCursor::default()
+    }
+}
+
+/// Returns the number of the oldest layout that writes use, if a cursor has room for it.
+fn oldest_layout(view: &View) -> Option<u64> {
+    let oldest = view.change.as_ref().map_or(&view.layout, |change| &change.current);
+    (view.version >= ClusterVersion::SIXTH).then(|| oldest.id().number)
 }
 
 /// Adds the data directories that have joined since the cursor was returned, and marks those that are gone as lost. An
@@ -383,7 +401,9 @@ fn update_members(cursor: &mut ChangeCursor, view: &View) {
     if has_new_loss {
         on_loss(cursor, true);
     }
-    cursor.replicas = cursor.replicas.min(replica_count(view));
+    // A layout with fewer replicas may have come and gone since the last page.
+    let missed = view.outgrown.iter().filter(|(_, last)| cursor.layout.is_some_and(|layout| layout <= **last));
+    cursor.replicas = missed.map(|(replicas, _)| *replicas).fold(cursor.replicas.min(replica_count(view)), u8::min);
 }
 
 /// Records that the consumer has missed a part of a log, on which its proof may have relied.

@@ -306,6 +306,9 @@ impl LayoutTracker {
         let Layouts { current, pending } = &self.active;
         if let Some(pending) = pending {
             env.report(MembershipEvent::ChangeStarted { layout_id: pending.id(), nodes: pending.nodes().len() });
+            if pending.replica_count() > current.replica_count() {
+                table.record_outgrown(current);
+            }
         }
         if current.id() == previous.reverted().id() {
             env.report(MembershipEvent::ChangeCancelled { layout_id: current.id() });

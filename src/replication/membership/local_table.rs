@@ -10,7 +10,8 @@ use super::member_table::{CompletedStep, MemberRecord, MemberState, MemberTable,
 use super::timers::Env;
 use super::upgrade;
 use crate::ids::ClusterVersion;
-use crate::ring::ReplicationConfig;
+use crate::quorum::Quorums;
+use crate::ring::{Layout, ReplicationConfig};
 
 /// This node's copy of the member table. It always has a record for this node, and the progress and watermark in that
 /// record are durable, apart from the mark of a rollback.
@@ -71,6 +72,14 @@ impl LocalTable {
     pub(super) fn stage_replication(&mut self, replication: Option<ReplicationConfig>) {
         self.members.replication.set(self.me, replication);
         self.on_changed();
+    }
+
+    /// Records that a change to more replicas has started from this layout.
+    pub(super) fn record_outgrown(&mut self, layout: &Layout) {
+        if self.version() >= ClusterVersion::SIXTH {
+            self.members.record_outgrown(Quorums::of(layout).n, layout.id().number);
+            self.on_changed();
+        }
     }
 
     /// Advances the given nodes, which must be in the table, to `state`.

@@ -368,6 +368,8 @@ pub struct MemberTable {
     records: BTreeMap<NodeId, MemberRecord>,
     /// The N, R and W that an operator has last asked for. They are staged while the newest layout has others.
     pub(crate) replication: LwwRegister<Option<ReplicationConfig>>,
+    /// See [`View::outgrown`](crate::ring::View::outgrown).
+    pub(crate) outgrown: BTreeMap<u8, u64>,
     /// The version whose formats the members may write. It only increases.
     pub(crate) version: ClusterVersion,
 }
@@ -377,6 +379,7 @@ impl Default for MemberTable {
         MemberTable {
             records: BTreeMap::new(),
             replication: LwwRegister::new(NodeId(0), None),
+            outgrown: BTreeMap::new(),
             version: ClusterVersion::PREVIOUS,
         }
     }
@@ -457,7 +460,15 @@ impl MemberTable {
             self.merge_record(record.clone());
         }
         self.replication.merge(other.replication.clone());
+        for (&replicas, &layout) in &other.outgrown {
+            self.record_outgrown(replicas, layout);
+        }
         self.version = self.version.max(other.version);
+    }
+
+    pub(super) fn record_outgrown(&mut self, replicas: u8, layout: u64) {
+        let last = self.outgrown.entry(replicas).or_default();
+        *last = layout.max(*last);
     }
 
     /// Returns a hash of the table, or 0 if it has no records.
@@ -473,6 +484,9 @@ impl MemberTable {
         put_u64s(&mut bytes, &[counter, writer.0]);
         bytes.extend(value.map_or([0; 3], |ReplicationConfig { n, r, w }| [n, r, w]));
         bytes.put_u16_le(self.version.0);
+        for (&replicas, &layout) in &self.outgrown {
+            put_u64s(&mut bytes, &[replicas.into(), layout]);
+        }
         seahash::hash(&bytes)
     }
 }

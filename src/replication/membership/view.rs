@@ -98,7 +98,20 @@ impl ViewPublisher {
         let members = members.into_owned();
         let me = state.table.local_id();
         let cluster = state.cluster.id;
-        let view = Arc::new(View { me, cluster, epoch, version, layout, change, members, records, clock, cleaned_up });
+        let outgrown = state.table.members().outgrown.clone();
+        let view = Arc::new(View {
+            me,
+            cluster,
+            epoch,
+            version,
+            layout,
+            change,
+            members,
+            records,
+            clock,
+            cleaned_up,
+            outgrown,
+        });
         self.published = Some(Arc::clone(&view));
         env.effects.push(Effect::View(view));
     }

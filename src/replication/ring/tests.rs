@@ -482,6 +482,7 @@ fn view(liveness: impl Fn(u64) -> Liveness) -> View {
         members,
         clock: ClusterClock::default(),
         cleaned_up: None,
+        outgrown: [].into(),
         cluster: sloop_wire::types::ClusterId(0),
         records: [].into(),
     }

@@ -2,6 +2,7 @@
 //! never moves data.
 
 use core::net::{Ipv4Addr, SocketAddr};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -99,6 +100,8 @@ pub struct View {
     /// The members that store nothing but the partitions that they [hold](Layout::holders) in `layout`, sorted by id.
     /// It is `None` until all members have finished the change to that layout, and during the next change.
     pub cleaned_up: Option<Vec<NodeId>>,
+    /// For each number of replicas that the cluster has raised since version 6, the number of its last layout.
+    pub outgrown: BTreeMap<u8, u64>,
 }
 
 impl View {
@@ -135,6 +138,7 @@ impl View {
             records: Arc::new([NodeRecord { node, generation: 0, standing: Standing::Active }]),
             clock: ClusterClock::default(),
             cleaned_up: None,
+            outgrown: BTreeMap::new(),
         }
     }
 

@@ -48,6 +48,7 @@ fn view(mut members: Vec<Member>) -> Arc<View> {
         members,
         clock: ClusterClock::default(),
         cleaned_up: None,
+        outgrown: [].into(),
         cluster: testing::CLUSTER,
         records: Arc::default(),
     })

@@ -108,3 +108,31 @@ fn change_that_no_relay_could_finish_can_be_cancelled() {
          > step at spare1 -> no change",
     );
 }
+
+/// Only the single replica has logged the write, and the others have copied it without a report.
+#[test]
+fn feed_needs_the_log_of_a_layout_that_came_and_went() {
+    for node in ["replica1", "replica2", "replica3"] {
+        check(&format!(
+            "cluster feed
+             > consume the feed
+             > admin replicas 1 at replica1
+             > admin commit at replica1
+             > wait until quiescent
+             > put k 1 at replica1 -> written
+             > admin replicas 3 at replica1
+             > admin commit at replica1
+             > wait until quiescent
+             > kill {node}
+             > wait 3s
+             > catch up -> waits for {node}
+             > start {node}
+             > wait 3s
+             > catch up -> passed
+             > consume the feed
+             > kill {node}
+             > wait 3s
+             > catch up -> passed"
+        ));
+    }
+}

@@ -212,6 +212,11 @@ impl Commit {
             return Ok(CommandOutput::json(&response));
         }
         let mut output = CommandOutput::from(match response["pending"]["number"].as_u64() {
+            _ if plan.cancel_waits_for.is_some() => {
+                "The cancellation continues. The lost replicas are restored once it \
+                 has ended, unless `sloop cluster plan` names an obstacle.\n"
+                    .to_owned()
+            }
             Some(number) if plan.pending.is_some() => format!(
                 "The change to layout {number} continues, and the lost replicas are restored after it. `sloop wait \
                  --for no-transfers` waits for both.\n"

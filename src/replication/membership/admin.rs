@@ -39,7 +39,7 @@ pub(super) fn on_command(state: &mut MembershipState, id: CommandId, command: Ad
         AdminCommand::Commit => commit(state, &BTreeSet::new()),
         AdminCommand::CommitWithLoss(accepted_loss) => commit(state, &accepted_loss),
         AdminCommand::Clear => clear(state),
-        AdminCommand::Cancel => state.layouts.request_cancel(&state.table),
+        AdminCommand::Cancel => state.layouts.request_cancel(&mut state.table),
         AdminCommand::FinalizeUpgrade => finalize_upgrade(state),
         AdminCommand::IfPlan { revision, command } if revision == Planner::new(state).plan().revision() => {
             return on_command(state, id, *command, env);

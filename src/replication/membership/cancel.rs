@@ -61,6 +61,17 @@ pub(super) fn voters(table: &LocalTable, current: &Layout) -> impl Iterator<Item
     intact.map(|node| node.id)
 }
 
+/// Makes the removals of the `cancelled` layout wait for another commit. This happens when the operator asks to cancel,
+/// so that a removal that is committed while the members vote still takes effect.
+pub(super) fn uncommit_removals(table: &mut LocalTable, current: &Layout, cancelled: &Layout) {
+    let me = table.local_id();
+    for node in current.nodes().iter().map(|node| node.id).filter(|node| !cancelled.contains(*node)) {
+        if table.is_removed(node) {
+            table.update(node, |record| record.intent.set(me, Intent::Stay));
+        }
+    }
+}
+
 /// Withdraws the changes that led to the `cancelled` layout, and keeps those that have been staged since. Joins,
 /// removals and replacements cannot be withdrawn, so they wait for the next commit.
 pub(super) fn withdraw(table: &mut LocalTable, current: &Layout, cancelled: &Layout) {
@@ -84,7 +95,6 @@ pub(super) fn withdraw(table: &mut LocalTable, current: &Layout, cancelled: &Lay
             record.state == MemberState::Staged && new.is_some_and(|new| new.data_dir_id == record.data_dir_id);
         match record.intent.value {
             Intent::Leave if is_dropped => record.intent.set(me, Intent::Stay),
-            Intent::Remove if is_dropped && record.is_removed() => record.intent.set(me, Intent::Stay),
             Intent::Stay | Intent::JoinCommitted if is_added => record.intent.set(me, Intent::JoinCancelled),
             _ => {}
         }

@@ -162,11 +162,12 @@ impl LayoutTracker {
     }
 
     /// Asks the members to cancel the change in progress.
-    pub(super) fn request_cancel(&mut self, table: &LocalTable) -> Result<(), CommandError> {
+    pub(super) fn request_cancel(&mut self, table: &mut LocalTable) -> Result<(), CommandError> {
         let pending = self.accepted.pending.clone().ok_or(CommandError::NoChange)?;
         match Votes::new(table, &self.accepted.current, &pending).next_vote() {
             Some(vote) if self.completed < CompletedStep::Ready => {
                 self.cast(vote);
+                cancel::uncommit_removals(table, &self.accepted.current, &pending);
                 Ok(())
             }
             _ => Err(CommandError::TooLateToCancel { pending: pending.id() }),

@@ -136,3 +136,21 @@ fn feed_needs_the_log_of_a_layout_that_came_and_went() {
         ));
     }
 }
+
+#[test]
+fn removal_that_is_committed_during_a_cancellation_restores_the_replicas() {
+    check(
+        "cluster nodes=4
+         > put k 1 at replica1
+         > admin leave replica3 at replica1
+         > admin commit at replica1 at once
+         > kill replica3
+         > wait 5s
+         > admin cancel at replica2
+         > admin remove replica3 at replica1
+         > admin commit at replica1
+         > wait 5s
+         > step at replica1 -> no change
+         > stored k at spare1 -> 1",
+    );
+}

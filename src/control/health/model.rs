@@ -47,6 +47,16 @@ pub(super) enum Disk {
 }
 
 impl NodeReport {
+    /// Returns why a layout change cannot finish with the node `name` that has sent this report, and the way out.
+    pub(crate) fn change_obstacle(&self, name: &str) -> Option<String> {
+        (self.disk == Disk::Failed).then(|| {
+            format!(
+                "the disk of {name} has failed, and every node must store each step of a layout change: fix the disk \
+                 and restart {name}, or stop {name} and run `sloop cluster remove {name}`"
+            )
+        })
+    }
+
     /// Returns the report of a node that works, but has no link to these members.
     pub(super) fn with_unreachable(unreachable: BTreeSet<String>) -> NodeReport {
         NodeReport { unreachable, ..NodeReport::default() }

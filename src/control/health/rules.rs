@@ -8,7 +8,7 @@ use sloop_admin_api::health::{ClusterHealth, Finding, Goal, NoQuorum};
 use sloop_replication::limits::LATE_WRITE_MARGIN;
 use sloop_replication::membership::ClockOffset;
 use sloop_replication::quorum::Quorums;
-use sloop_replication::ring::{Member, Resource, Slowness, View};
+use sloop_replication::ring::{ChangeStep, Member, Resource, Slowness, View};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
@@ -291,8 +291,27 @@ impl Rules<'_> {
             "Every node must confirm this step.".to_owned()
         };
         let cause = format!("{cause} Until then, garbage collection is stopped in all partitions.");
-        let advice = "Follow it with `sloop cluster transfers`. If it cannot finish, see `sloop cluster cancel`.";
+        let advice = self.change_obstacle().unwrap_or_else(|| {
+            "Follow it with `sloop cluster transfers`. If it cannot finish, see `sloop cluster cancel`.".to_owned()
+        });
         Some(Kind::LAYOUT_CHANGING.of_cluster(summary, cause, advice))
+    }
+
+    /// Returns the advice for a failed disk or a cut link that a layout change may be waiting for.
+    fn change_obstacle(&self) -> Option<String> {
+        let view = self.view;
+        let takes_part = |node: NodeId| view.is_up(node) && view.write_layouts().any(|layout| layout.contains(node));
+        let reports = || self.reports.iter().filter(|(node, _)| takes_part(**node));
+        if let Some(obstacle) = reports().find_map(|(node, report)| report.change_obstacle(&view.node_name(*node))) {
+            return Some(format!("It cannot finish, because {obstacle}."));
+        }
+        let can_cancel = view.change.as_ref().is_some_and(|change| change.step < ChangeStep::Read);
+        let way_out = if can_cancel { "run `sloop cluster cancel`" } else { "stop and remove one of them" };
+        reports().find_map(|(node, report)| {
+            let peer = report.unreachable.iter().find(|peer| takes_part(NodeId::from_name(peer)))?;
+            let name = view.node_name(*node);
+            Some(format!("{name} cannot reach {peer}. If the change stalls, repair that link, or {way_out}."))
+        })
     }
 
     /// Reports the partitions whose rounds of garbage collection need a member that cannot take part. A layout change
@@ -334,11 +353,16 @@ impl Rules<'_> {
     fn outdated_layouts(&self) -> impl Iterator<Item = Finding> {
         let newest = self.reports.values().map(|report| report.layout).max().unwrap_or(0);
         self.reports.iter().filter(move |(_, report)| report.layout < newest).map(move |(node, report)| {
+            let name = self.view.node_name(*node);
+            let advice = match report.change_obstacle(&name) {
+                Some(obstacle) => format!("It never will, because {obstacle}."),
+                None => "If this lasts, check its TCP and UDP ports and its cluster secret.".to_owned(),
+            };
             Kind::LAYOUT_OUTDATED.of_node(
-                &self.view.node_name(*node),
+                &name,
                 &format!("has not received layout {newest}"),
                 format!("It still uses layout {}.", report.layout),
-                "If this lasts, check its TCP and UDP ports and its cluster secret.",
+                advice,
             )
         })
     }

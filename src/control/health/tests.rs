@@ -326,6 +326,23 @@ fn layout_change_needs_majorities_in_both_layouts() {
 }
 
 #[test]
+fn layout_change_names_a_cut_link_or_a_failed_disk() {
+    let mut cluster = Cluster::new(4);
+    let (current, pending) = (Arc::clone(&cluster.view.layout), Arc::clone(&cluster.view.layout));
+    cluster.view.change =
+        Some(Arc::new(LayoutChange { current, pending, step: ChangeStep::Write, has_transferred: false }));
+    let advice = |cluster: &Cluster| cluster.health().blocker(Goal::NoTransfers).unwrap().advice.clone();
+    cluster.cut(&[1], &[2]);
+    assert!(advice(&cluster).contains("repair that link, or run `sloop cluster cancel`"));
+    cluster.reports[3].disk = Disk::Failed;
+    assert!(advice(&cluster).contains("the disk of n3 has failed"));
+    for report in &mut cluster.reports[..3] {
+        report.layout = 2;
+    }
+    assert!(advice(&cluster).contains("stop n3 and run `sloop cluster remove n3`"));
+}
+
+#[test]
 fn full_and_failed_disks_still_serve_reads() {
     let mut cluster = Cluster::new(3);
     cluster.reports[0].disk = Disk::Failed;

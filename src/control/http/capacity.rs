@@ -1,4 +1,4 @@
-//! Checks that a layout change fits the file descriptors and the disks of its nodes.
+//! Checks that a layout change fits the file descriptors and the disks of its nodes, and that these disks work.
 //!
 //! Only a node's own report counts against a change. So a node that is down, or too old to report a limit, blocks none.
 
@@ -86,7 +86,9 @@ struct Change<'a> {
 
 impl Change<'_> {
     fn check(&self, view: &View, stats: &BTreeMap<NodeId, NodeStats>) -> Shortages {
-        let mut reasons = Vec::new();
+        let participants = self.loads.iter().filter(|load| !self.removed.contains(&load.node));
+        let mut reasons =
+            Vec::from_iter(participants.filter_map(|load| stats.get(&load.node)?.health.change_obstacle(&load.name)));
         let mut warnings = Vec::new();
         if let Some(shortage) = self.descriptor_shortage(view, stats) {
             // Only a join adds links. Any other change, such as a replacement, leaves the shortage as it is.

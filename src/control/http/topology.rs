@@ -21,6 +21,7 @@ use super::node_stats::{NodeStats, collect_stats};
 use super::plan_warnings::{partition_warning, placement_warnings};
 use super::{ApiError, AppState, Phase, Result, request, response};
 use crate::api_types;
+use crate::health::NodeReport;
 use crate::node::NodeContext;
 
 /// A plan, what it means, and what can be done with it.
@@ -245,6 +246,12 @@ fn command_line(command: &AdminCommand, view: &View) -> String {
 /// Sends a command to the membership task, and responds with the resulting plan.
 async fn submit(state: &AppState, view: &View, command: AdminCommand, revision: Option<String>) -> Result {
     let node = &state.node;
+    // A command is acknowledged only once it is on this node's disk.
+    if command != AdminCommand::Plan
+        && let Some(obstacle) = NodeReport::of(node).change_obstacle(&node.name)
+    {
+        return Err(ApiError::DoesNotFit { reason: format!("{obstacle}. Send that command to another node") });
+    }
     if matches!(command, AdminCommand::Commit | AdminCommand::CommitWithLoss(_)) {
         check_capacity(node).await?;
     }

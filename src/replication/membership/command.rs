@@ -152,7 +152,10 @@ pub enum CommandError {
          and run `sloop cluster remove {name}`"
     )]
     NotInLayout { name: Arc<str> },
-    #[error("node \"{name}\" is up: use `sloop cluster leave {name}`, so that the node hands off its data first")]
+    #[error(
+        "node \"{name}\" is up: use `sloop cluster leave {name}`, so that the node hands off its data first. If its \
+         disk has failed, stop the node and repeat this command"
+    )]
     StillUp { name: Arc<str> },
     #[error(
         "node \"{name}\" cannot be the replacement: it has not joined, or is already in the layout. Start a new node \

@@ -155,6 +155,14 @@ async fn rejected_commands_return_status_and_reason() {
 }
 
 #[tokio::test]
+async fn node_with_a_failed_disk_rejects_commands_with_the_way_out() {
+    let server = TestServer::start(None).await;
+    server.node.heartbeats.set_wal_failed(sloop_wire::types::CoreId(0), true);
+    let response = server.post("/admin/cluster/commit", &json!({})).await;
+    response.assert_error(StatusCode::CONFLICT, "stop node-a and run `sloop cluster remove node-a`");
+}
+
+#[tokio::test]
 async fn transfers_report_the_change_in_progress() {
     let server = TestServer::start(None).await;
     assert_eq!(server.get("/admin/cluster/transfers").await.json(), json!({"change": null}));

@@ -64,7 +64,7 @@ impl Coverage<'_> {
     }
 
     /// Returns at least one node to blame for a gap: the holders that are not `responsive`, or else the replicas that
-    /// are still gathering, or else those of the newest layout. A removed node is never coming back, so it is not blamed.
+    /// are still gathering, or else those of the newest layout. It never names a removed node.
     pub(super) fn culprits(&self, layout: &Layout, partition: Partition, responsive: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let is_absent = |node: &NodeId| !responsive.contains(node) || !self.has_data(layout, *node);
         let holders = self.holders(layout, partition).into_iter().filter(|node| !self.view.is_removed(*node));

@@ -13,7 +13,7 @@
 //! id or the digest differs from the receiver's, the two nodes exchange their full state over TCP (`push_pull`).
 //!
 //! Operators stage changes in the member table, and a commit turns all of them into one pending layout (`plan`,
-//! `admin`). All members then go through the [steps](crate::ring::ChangeStep) of the change, and each waits for all members:
+//! `admin`). Each of the [steps](crate::ring::ChangeStep) that follow waits for all members:
 //!
 //! ```text
 //!         commit

@@ -289,8 +289,8 @@ pub enum ChangeStep {
     /// replication factor or the quorums change, or a region loses a replica, the remaining replicas stream from all
     /// current ones too. Completes when all transfers have finished.
     Transfer,
-    /// Barriers cover both layouts from here on. Completes at once. Cluster version 5 has neither this step nor the next,
-    /// and its barriers cover both layouts throughout.
+    /// Barriers cover both layouts from here on. Completes at once. Cluster version 5 has neither this step nor the
+    /// next, and its barriers cover both layouts throughout.
     Confirm,
     /// The node copies from the sources of its transfers once more, which gives it what earlier barriers have gathered
     /// there. Completes when all of these copies have finished.

@@ -219,8 +219,8 @@ impl View {
         self.barrier_layouts().all(|layout| layout.is_replica(node, partition))
     }
 
-    /// Returns a digest on which two nodes agree if they know the same layouts, data directories and cores of `node`, and
-    /// their barriers cover the same layouts.
+    /// Returns a digest on which two nodes agree if they know the same layouts, data directories and cores of `node`,
+    /// and their barriers cover the same layouts.
     pub(crate) fn topology_digest(&self, node: NodeId) -> u64 {
         let mut layouts = Vec::from_iter(self.write_layouts().map(|layout| layout.id().hash));
         layouts.sort_unstable();

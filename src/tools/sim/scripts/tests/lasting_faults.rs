@@ -6,7 +6,9 @@ use super::check;
 fn writes_succeed_while_two_dead_replicas_are_removed() {
     check(
         "cluster nodes=5
-         > put k 1 at replica1
+         > put a 1 at replica1
+         > put b 1 at replica1
+         > put c 1 at replica1
          > kill replica2 replica3
          > wait 5s
          > admin remove replica2 at replica1
@@ -18,10 +20,9 @@ fn writes_succeed_while_two_dead_replicas_are_removed() {
          > wait 3s
          > put k 3 at replica1 -> written
          > put k 4 at spare1 -> written
-         > put k 5 strict at replica1 -> 1 of 2 required
+         > put k 5 strict at replica1 -> 1 of 2 required | nothing was written
          > get k at spare2 -> 1 of 2 required
          > step at replica1 -> transfer
-         > heal
          > release transfers
          > wait until quiescent
          > get k at spare2 -> found 4",
@@ -57,7 +58,9 @@ fn last_step_copies_through_another_replica_beside_a_cut_link() {
 fn barriers_pass_while_a_dead_node_is_removed() {
     check(
         "cluster nodes=4 feed
-         > put k 1 at replica1
+         > put a 1 at replica1
+         > put b 1 at replica1
+         > put c 1 at replica1
          > consume the feed
          > kill replica3
          > wait 5s

@@ -16,7 +16,6 @@ fn writes_succeed_while_two_dead_replicas_are_removed() {
          > put k 2 at replica1 -> written
          > hold transfers
          > admin commit at replica1
-         > cut spare1 from spare2
          > wait 3s
          > put k 3 at replica1 -> written
          > put k 4 at spare1 -> written

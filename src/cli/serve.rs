@@ -311,7 +311,8 @@ async fn start(
         cluster,
         ring,
         cores: node.cores,
-        hosts: config.hosts.as_slice().into(),
+        hosts: (!config.http.ip().to_canonical().is_loopback())
+            .then(|| config.hosts.iter().cloned().chain([config.name.to_string()]).collect()),
         listen,
         workers: node.handle(),
         clock: node.clock,
@@ -355,7 +356,7 @@ async fn start(
 fn experiment_launcher() -> ExperimentLauncher {
     Arc::new(|experiment, addresses, token| {
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        let mut command = Command::new("/proc/self/exe");
+        let mut command = super::tether::command();
         match experiment {
             Experiment::Bench(load) => bench(&mut command, load),
             Experiment::Lab(job) => {

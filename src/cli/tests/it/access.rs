@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
+use std::net::TcpListener;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -186,4 +187,36 @@ fn logs_escape_untrusted_text() {
     let builder = NodeBuilder::new().with_wrapper(&["env", "SLOOP_\u{202e}\r\nERROR=1"]);
     let log = builder.start_with(&ONE_CORE).terminate().stderr;
     assert!(log.contains("SLOOP_\\u202e\\r\n    ERROR"), "{log:?}");
+}
+
+#[test]
+fn errors_do_not_repeat_secrets() {
+    for line in [
+        "get k --addr redis://:hunter2@127.0.0.1:1",
+        "cluster status --http https://ada:hunter2@127.0.0.1:1",
+        "load redis://:hunter2@127.0.0.1:1",
+        "backup restore redis://:hunter2@127.0.0.1:1",
+        "import a redis://:hunter2@127.0.0.1:1",
+        "get k --token hunter2 --token=hunter2",
+        "serve --name --token hunter2",
+        "serve --join redis://:hunter2,hunter2@127.0.0.1:1",
+        "redis://:hunter2@127.0.0.1:1",
+    ] {
+        let finished = sloop(&Vec::from_iter(line.split(' '))).run();
+        let error = &finished.expect_code(2).stderr;
+        assert!(error.contains("***") && !error.contains("hunter2"), "{line}: {error}");
+    }
+}
+
+/// The node advertises the address of another program, as it seems to do from the far end of a tunnel.
+#[test]
+fn token_goes_only_to_the_given_loopback_address() {
+    for command in [&["keys"][..], &["bench", "--duration", "200ms"]] {
+        let other = TcpListener::bind("127.0.0.1:0").unwrap();
+        other.set_nonblocking(true).unwrap();
+        let advertised = other.local_addr().unwrap().to_string();
+        let node = NodeBuilder::new().start_with(&["--cores", "2", "--advertise", &advertised]);
+        node.run(&[command, &["--token", "secret"]].concat()).ok();
+        assert!(other.accept().is_err(), "{command:?} has dialed the advertised address");
+    }
 }

@@ -213,8 +213,8 @@ impl Commit {
         }
         let mut output = CommandOutput::from(match response["pending"]["number"].as_u64() {
             _ if plan.cancel_waits_for.is_some() => {
-                "The cancellation continues. The lost replicas are restored once it \
-                 has ended, unless `sloop cluster plan` names an obstacle.\n"
+                "The cancellation continues, and the lost replicas are restored once it has ended. If `sloop cluster \
+                 plan` then shows a staged replacement or an obstacle, they need another commit.\n"
                     .to_owned()
             }
             Some(number) if plan.pending.is_some() => format!(

@@ -52,7 +52,8 @@ impl NodeReport {
         (self.disk == Disk::Failed).then(|| {
             format!(
                 "the disk of {name} has failed, and every node must store each step of a layout change: fix the disk \
-                 and restart {name}, or stop {name} and run `sloop cluster remove {name}`"
+                 and restart {name}, or stop {name} and run `sloop cluster remove {name}` or `sloop cluster replace \
+                 {name}`"
             )
         })
     }

@@ -306,11 +306,11 @@ impl Rules<'_> {
             return Some(format!("It cannot finish, because {obstacle}."));
         }
         let can_cancel = view.change.as_ref().is_some_and(|change| change.step < ChangeStep::Read);
-        let way_out = if can_cancel { "run `sloop cluster cancel`" } else { "stop and remove one of them" };
+        let way_out = if can_cancel { ", or run `sloop cluster cancel`" } else { "" };
         reports().find_map(|(node, report)| {
             let peer = report.unreachable.iter().find(|peer| takes_part(NodeId::from_name(peer)))?;
             let name = view.node_name(*node);
-            Some(format!("{name} cannot reach {peer}. If the change stalls, repair that link, or {way_out}."))
+            Some(format!("{name} cannot reach {peer}. If the change stalls, repair that link{way_out}."))
         })
     }
 

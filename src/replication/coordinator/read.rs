@@ -572,7 +572,7 @@ impl Read {
         let partition = self.fanout.partition;
         let is_late = |replica: &NodeId| state.verdict(partition, *replica) >= Verdict::Late;
         let can_do_without = || {
-            let fallbacks = state.view.fallbacks(partition).len();
+            let fallbacks = state.view.fallbacks_in(&state.view.layout, partition).len();
             self.pending_write()
                 .is_some_and(|write| !write.may_add_again() && self.responses.len() + fallbacks >= write.needed.into())
         };

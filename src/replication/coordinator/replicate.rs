@@ -215,12 +215,17 @@ impl Replication {
     }
 
     /// Asks as many stand-ins as the layouts of a change need for their quorums. They make the write sloppy, which it
-    /// may not have been without the change, so a node that is only late gets more time than before a fallback.
+    /// may not have been without the change, so a node that is only late gets more time while all replicas respond.
     fn ask_stand_ins(&mut self, cx: &mut RequestContext) {
         let patience = (FALLBACK_DELAY + self.network_time).min(cx.time_left() / 2);
-        let is_overdue = cx.now() >= *self.overdue_at.get_or_insert(cx.now() + patience);
-        let given_up = if is_overdue { Verdict::Late } else { Verdict::Unreachable };
-        let partition = self.write.spec.partition;
+        let (partition, time_left) = (self.write.spec.partition, cx.time_left());
+        let is_overdue = cx.now() >= *self.overdue_at.get_or_insert(cx.now() + patience)
+            || cx
+                .state
+                .view
+                .layout
+                .replicas(partition)
+                .any(|node| node != cx.state.view.me && cx.state.verdict(partition, node) >= Verdict::Unreachable);
         loop {
             let state = &*cx.state;
             let is_usable = |node| {
@@ -230,7 +235,10 @@ impl Replication {
                     is_usable_fallback(state, &self.quorum, partition, node)
                 }
             };
-            let is_expected = |node| state.verdict(partition, node) < given_up;
+            let is_expected = |node| {
+                state.verdict(partition, node) < Verdict::Unreachable
+                    && !(is_overdue && self.is_stalled(state, node, time_left))
+            };
             let Some((node, replica)) = self.quorum.next_stand_in(is_usable, is_expected) else { return };
             if node == state.view.me {
                 self.stand_in_locally(cx, replica);
@@ -325,7 +333,7 @@ impl Replication {
     /// Counts the local fsync towards the quorum.
     pub(super) fn on_durable(&mut self, cx: &mut RequestContext) -> Progress {
         if !cx.state.is_durable(self.write.lsn) {
-            // The write has been followed by the hint of a stand-in.
+            assert!(self.quorum.is_fallback, "only the hint of a stand-in follows the local write");
             cx.state.keys.await_durable(self.write.lsn, cx.reply_to.requester);
             return Progress::Pending;
         }
@@ -349,24 +357,24 @@ impl Replication {
             cx.set_timer(if self.routes.is_empty() { time_left } else { time_left.min(BYPASS_DELAY / 2) });
             return Progress::Pending;
         }
-        for replica in self.stalled_replicas(cx.state, cx.time_left()) {
+        let stalled = self.quorum.stalled_replicas(|node| self.is_stalled(cx.state, node, cx.time_left()));
+        for replica in stalled {
             self.send_to_fallback(cx, replica);
         }
         cx.set_timer(DEFAULT_HEDGE_DELAY);
         self.check_quorum(cx)
     }
 
-    /// Returns the replicas that need a fallback, because they or their last fallback are unresponsive.
-    fn stalled_replicas(&self, state: &ShardState, time_left: Duration) -> Nodes {
+    /// Returns whether a node is so unresponsive that another should take its place.
+    fn is_stalled(&self, state: &ShardState, node: NodeId, time_left: Duration) -> bool {
+        let verdict = state.verdict(self.write.spec.partition, node);
         if self.write.delta.is_large() && time_left > PEER_REQUEST_TIMEOUT / 2 {
             // A large write may take any time, and a second copy would slow it down. If its link stalls, the RPC fails,
             // but too late for a short deadline.
-            self.quorum.stalled_replicas(|node| state.verdict(self.write.spec.partition, node) >= Verdict::Unreachable)
+            verdict >= Verdict::Unreachable
         } else {
             // A congested direct link does not delay a write that goes through a gateway.
-            self.quorum.stalled_replicas(|node| {
-                !self.routes.is_indirect(node) && state.verdict(self.write.spec.partition, node) >= Verdict::Late
-            })
+            !self.routes.is_indirect(node) && verdict >= Verdict::Late
         }
     }
 

@@ -140,6 +140,15 @@ fn commit(state: &mut MembershipState, accepted_loss: &BTreeSet<Partition>) -> R
     for change in staged.iter().filter(|change| change.kind.can_be_queued() && change.kind != ChangeKind::Remove) {
         stage(state, change.node, |record, me| record.intent.set(me, Intent::JoinCommitted))?;
     }
+    // A cancellation has staged the removals of its layout again, and they would hold up the restore of the others.
+    let current = Arc::clone(&state.layouts.accepted().current);
+    for node in current.nodes() {
+        if state.table.get(node.id).is_some_and(|record| record.is_removed() && record.intent.value == Intent::Stay)
+            && state.layouts.is_cancelling(&state.table)
+        {
+            stage(state, node.id, |record, me| record.intent.set(me, Intent::Remove))?;
+        }
+    }
     Ok(())
 }
 

@@ -166,12 +166,20 @@ impl LayoutTracker {
         let pending = self.accepted.pending.clone().ok_or(CommandError::NoChange)?;
         match Votes::new(table, &self.accepted.current, &pending).next_vote() {
             Some(vote) if self.completed < CompletedStep::Ready => {
+                if !self.is_cancelling(table) {
+                    cancel::uncommit_removals(table, &self.accepted.current, &pending);
+                }
                 self.cast(vote);
-                cancel::uncommit_removals(table, &self.accepted.current, &pending);
                 Ok(())
             }
             _ => Err(CommandError::TooLateToCancel { pending: pending.id() }),
         }
+    }
+
+    /// Returns whether some member has asked to cancel the change in progress.
+    pub(super) fn is_cancelling(&self, table: &LocalTable) -> bool {
+        let Layouts { current, pending: Some(pending) } = &self.accepted else { return false };
+        self.cancel_vote.is_some() || Votes::new(table, current, pending).is_requested
     }
 
     fn cast(&mut self, vote: u16) {
@@ -207,6 +215,8 @@ impl LayoutTracker {
             Some(CompletedStep::None) => ChangeStep::Write,
             Some(CompletedStep::Write) => ChangeStep::Transfer,
             Some(CompletedStep::Transfer) if table.version() >= ClusterVersion::SIXTH => ChangeStep::Confirm,
+            // Another member may have finalized the upgrade already, and its barriers then rely on the resync.
+            Some(CompletedStep::Transfer) if table.local_record().min_version > table.version() => self.step,
             Some(CompletedStep::Confirm) => ChangeStep::Resync,
             Some(CompletedStep::Transfer | CompletedStep::Resync) => {
                 self.is_dirty |= self.completed < CompletedStep::Ready;

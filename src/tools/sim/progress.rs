@@ -23,6 +23,9 @@ const BASELINE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for a barrier during the change, a commit or a cancellation.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Number of rounds of barriers. The first runs while the transfers are held, and the others meet the later steps.
+const BARRIER_ROUNDS: usize = 5;
+
 /// Number of batches of requests after which the change must have finished, and the pause after each.
 const MAX_BATCHES: usize = 30;
 const BATCH_INTERVAL: Duration = Duration::from_millis(700);
@@ -54,13 +57,14 @@ pub(super) fn change_layout_during_a_fault(world: &mut World) -> Result<(), Stri
     let is_committed = |world: &World| views(world).all(|view| view.newest_layout_id().number > before);
     world.wait(TIMEOUT, is_committed).ok_or_else(|| format!("no change starts with {outage:?}"))?;
     outage.require_requests(world);
-    if !has_ended(world, before) {
-        for wait in waits {
-            outage.require_barrier(world, wait)?;
+    for _ in 0..BARRIER_ROUNDS {
+        if !has_ended(world, before) {
+            for &wait in &waits {
+                outage.require_barrier(world, wait)?;
+            }
         }
+        world.cluster.env.network.holds_transfers = false;
     }
-
-    world.cluster.env.network.holds_transfers = false;
     for _ in 0..MAX_BATCHES {
         if has_ended(world, before) || !world.run(BATCH_INTERVAL) {
             break;

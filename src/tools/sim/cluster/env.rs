@@ -85,7 +85,7 @@ pub(crate) struct NetworkFaults {
     pub congested: BTreeSet<(NodeIndex, NodeIndex)>,
     /// Additional latency of each link, by (sender, receiver).
     pub slow: BTreeMap<(NodeIndex, NodeIndex), Duration>,
-    /// Whether the pulls of transfers wait at their sender, which stands for hours of copying.
+    /// Whether the pulls of the transfer step wait at their sender, which stands for hours of copying.
     pub holds_transfers: bool,
 }
 

@@ -461,7 +461,8 @@ impl SimWorker {
     fn perform(&mut self, effect: Effect, env: &mut Env) {
         match effect {
             Effect::PeerRequest { request: PeerRequest::Pull(_), traffic: Traffic::Transfer, .. }
-                if env.network.holds_transfers =>
+                if env.network.holds_transfers
+                    && self.driver.shard.view().change.as_ref().is_some_and(|it| it.step == ChangeStep::Transfer) =>
             {
                 self.held_pulls.push(effect);
             }

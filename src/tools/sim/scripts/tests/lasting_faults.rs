@@ -140,6 +140,28 @@ fn feed_needs_the_log_of_a_layout_that_came_and_went() {
 }
 
 #[test]
+fn commit_during_a_cancellation_also_restores_the_removal_that_was_cancelled() {
+    check(
+        "cluster nodes=5
+         > put k 1 at replica1
+         > kill replica3
+         > wait 5s
+         > admin remove replica3 at replica1
+         > hold transfers
+         > admin commit at replica1
+         > kill spare2
+         > wait 5s
+         > admin cancel at replica2
+         > release transfers
+         > admin remove spare2 at replica1
+         > admin commit at replica1
+         > wait 10s
+         > step at replica1 -> no change
+         > stored k at spare1 -> 1",
+    );
+}
+
+#[test]
 fn removal_that_is_committed_during_a_cancellation_restores_the_replicas() {
     check(
         "cluster nodes=4

@@ -190,6 +190,7 @@ impl Repair {
     pub(crate) fn on_relayed(&mut self, state: &ShardState, poll: (PeerCore, Gather), response: &PeerResult) {
         let is_idle = |partition| self.sessions.values().all(|session| session.partition != partition);
         self.transfers.on_relayed(state, poll, response, is_idle);
+        self.gathering.on_relayed(state, poll, response);
         self.has_free_slot = true;
     }
 

@@ -252,7 +252,13 @@ impl Rules<'_> {
                 Some(Kind::REMOVAL_INCOMPLETE.of_node(name, "is removed, but still in the layout", cause, finish))
             }
             MemberState::Leaving => {
-                let advice = "Keep it running until it exits by itself.";
+                let report = self.reports.get(&NodeId::from_name(name));
+                let advice = match report.and_then(|report| report.unreachable.first()) {
+                    Some(peer) => format!(
+                        "It cannot reach {peer}. Repair that link, or stop it and run `sloop cluster remove {name}`."
+                    ),
+                    None => "Keep it running until it exits by itself.".to_owned(),
+                };
                 Some(Kind::NODE_LEAVING.of_node(name, "is leaving", "It has not handed over all its data.", advice))
             }
             MemberState::Staged => {

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bytes::BytesMut;
 use procfs::process::{FDTarget, Process};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -21,6 +22,9 @@ use sloop_admin_api::metrics::Metrics;
 use sloop_harness::addrs::NodeAddrs;
 use sloop_harness::process::{NodeCommand, NodeProcess, is_host_variable};
 use sloop_loadgen::now;
+use sloop_replication::codec::members::{get_persisted_state, put_persisted_state};
+use sloop_replication::membership::PersistedState;
+use sloop_wire::codec::Reader;
 use tempfile::TempDir;
 
 use crate::command::Run;
@@ -482,12 +486,18 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) {
     Command::new("cp").arg("-RT").args([from, to]).run().ok();
 }
 
-/// Overwrites the cluster version in the member table of a data directory.
+/// Lowers the cluster version in the member table of a data directory from the latest to one before the sixth.
 pub(crate) fn set_cluster_version(data_dir: &Path, version: u16) {
     // After the header, the cluster id, the context key, the number of partitions and the node id.
     const OFFSET: usize = 12 + 16 + 16 + 2 + 8;
     let path = data_dir.join("cluster");
     let mut bytes = fs::read(&path).unwrap();
+    // Those versions lack the list that ends the table. It is empty, and followed by the two optional layouts.
+    let state = get_persisted_state(&mut Reader::new(&bytes[12..])).unwrap();
+    let mut without_layouts = BytesMut::new();
+    put_persisted_state(&mut without_layouts, &PersistedState { layout: None, pending: None, ..state });
+    let table_end = 12 + without_layouts.len() - 2;
+    assert!(bytes.drain(table_end - 4..table_end).all(|byte| byte == 0));
     bytes[OFFSET..OFFSET + 2].copy_from_slice(&version.to_le_bytes());
     let end = bytes.len() - 4;
     let checksum = crc32c::crc32c(&bytes[..end]);

@@ -47,6 +47,7 @@ pub(super) struct Poll {
     responsive: BTreeSet<NodeId>,
     /// Whether every log was read.
     has_all_logs: bool,
+    uses_logs: bool,
     /// The [`View::topology_digest`](crate::ring::View::topology_digest) with which each member was asked.
     topologies: BTreeMap<NodeId, u64>,
     awaited: BTreeSet<PeerCore>,
@@ -111,6 +112,7 @@ pub(super) fn advance(
         holders,
         responsive,
         has_all_logs,
+        uses_logs: !cursor.members.is_empty(),
         topologies: BTreeMap::new(),
         awaited: BTreeSet::new(),
         until: cx.now() + CHANGE_READ_TIMEOUT + 2 * cx.state.view.max_rtt(),
@@ -192,7 +194,7 @@ impl Poll {
     }
 
     fn coverage<'a>(&'a self, state: &'a ShardState) -> Coverage<'a> {
-        Coverage { view: &state.view, reports: &self.reports, known_holders: &self.holders }
+        Coverage { view: &state.view, reports: &self.reports, known_holders: &self.holders, uses_logs: self.uses_logs }
     }
 
     /// Returns the nodes whose writes reach the reader. Without logs these are all, since its reads need a majority.

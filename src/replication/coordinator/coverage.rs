@@ -25,6 +25,8 @@ pub(super) struct Coverage<'a> {
     pub(super) view: &'a View,
     pub(super) reports: &'a BTreeMap<PeerCore, Gathered>,
     pub(super) known_holders: &'a Holders,
+    /// Whether the reader relies on change logs, and not only on reads from a majority.
+    pub(super) uses_logs: bool,
 }
 
 impl Coverage<'_> {
@@ -39,9 +41,15 @@ impl Coverage<'_> {
             let gatherers = witnesses.iter().filter(|witness| self.has_gathered(**witness, (partition, holder)));
             !self.has_data(layout, holder) || gatherers.count() < half
         });
+        // Every read avoids a lost replica, and its successor copies from all others, so reads still meet its writes.
+        let is_lost = |node: NodeId| layout.is_replica(node, partition) && !self.has_data(layout, node);
+        let counts_lost = !self.uses_logs
+            && self.view.change.is_some()
+            && layout.replicas(partition).filter(|node| is_lost(*node)).count() < half;
         let can_form = |quorum: usize, counts: &dyn Fn(NodeId) -> bool| {
             let nodes = uncovered.iter().filter(|node| counts(**node));
-            let seen = nodes.clone().filter(|node| witnesses.contains(node)).count();
+            let seen =
+                nodes.clone().filter(|node| witnesses.contains(node) || (counts_lost && is_lost(**node))).count();
             nodes.count() - seen + seen.min(half - 1) >= quorum
         };
         let can_form_locally = |replica| {
@@ -138,7 +146,7 @@ mod tests {
         let report = Gathered { fallbacks: up.clone(), replicas: up.clone(), copies: 0 };
         let reporters = if has_gathered { &up[..] } else { &[] };
         let reports = reporters.iter().map(|node| ((*node, CoreId(0)), report.clone())).collect();
-        let coverage = Coverage { view: &view, reports: &reports, known_holders: &Holders::new() };
+        let coverage = Coverage { view: &view, reports: &reports, known_holders: &Holders::new(), uses_logs: true };
         let witnesses = up.into_iter().collect();
         (0..16).any(|partition| coverage.can_escape(&view.layout, Partition(partition), &witnesses))
     }

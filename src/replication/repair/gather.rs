@@ -5,8 +5,8 @@
 //! for a barrier once a root comparison or a session that started after that has succeeded. This relies on data rather
 //! than on hints: a node deletes its copy of a write only when all replicas have it, wherever its hints have gone.
 //!
-//! A fallback behind a cut link is gathered through a *relay*: another replica gathers it, and this shard then gathers
-//! that replica. A layout change makes every member a fallback, so the link would otherwise hold up more barriers.
+//! A source behind a cut link is gathered through a *relay*: another replica gathers it, and this shard then gathers
+//! that replica. A layout change adds sources and a removal needs them all, so the link would otherwise hold them up.
 //!
 //! The work stops when the requests do, and is forgotten when the layouts or the members change.
 
@@ -35,6 +35,9 @@ const MAX_BARRIERS: usize = 256;
 
 /// How long a response waits for the work. The next request retries the sources that have failed.
 const WAIT: Duration = CHANGE_POLL_INTERVAL.saturating_mul(2);
+
+/// The bit that is set only in the ids of relayed barriers. They are not relayed again, which might never end.
+const IS_RELAYED: u64 = 1;
 
 /// The gathering of one shard.
 #[derive(Debug, Default)]
@@ -111,8 +114,7 @@ impl Gathering {
         let now = state.now.instant;
         self.active_until = now + PEER_REQUEST_TIMEOUT;
         self.compare(state, trees);
-        // The requests to relays leave out the replicas, so they cause no further ones.
-        if includes_replicas && state.view.version >= ClusterVersion::SIXTH {
+        if includes_replicas && request.barrier & IS_RELAYED == 0 && state.view.version >= ClusterVersion::SIXTH {
             self.ask_relays(state, (request.barrier, barrier));
         }
         state.pending_responses.insert(reply_to, PendingResponse::Gather);
@@ -181,13 +183,13 @@ impl Gathering {
         }
     }
 
-    /// Returns the fallbacks that this shard can gather for a barrier only through a relay, each with a possible one.
+    /// Returns the sources that this shard can gather for a barrier only through a relay, each with a possible one.
     fn relays(&self, state: &ShardState, barrier: u64) -> Vec<(PeerReplica, NodeId)> {
         let view = &*state.view;
         let mut relays = Vec::new();
         for (&(partition, node), source) in &self.sources {
             let is_reachable = |node| state.verdict(partition, node) < Verdict::Silent;
-            let is_cut_off = !source.is_replica && source.gathered < barrier && !is_reachable(node) && view.is_up(node);
+            let is_cut_off = source.gathered < barrier && !is_reachable(node) && view.is_up(node);
             if is_cut_off && source.relayed.is_none_or(|relayed| !is_reachable(relayed.relay)) {
                 let replicas = view.layout.replicas(partition).filter(|replica| *replica != view.me);
                 let usable = replicas.filter(|replica| view.has_data(&view.layout, *replica) && is_reachable(*replica));
@@ -204,7 +206,7 @@ impl Gathering {
         }
         for ((relay, core), partition) in cores {
             let topology = state.view.topology_digest(relay);
-            let gather = Gather { partition, barrier: relayed_id(state, barrier), topology, includes_replicas: false };
+            let gather = Gather { partition, barrier: relayed_id(state, barrier), topology, includes_replicas: true };
             state.send(relay, partition, PeerRequest::Gather(gather), RpcPurpose::Relay(core, gather));
         }
     }
@@ -311,7 +313,8 @@ impl Gathering {
 /// shard has numbered the barrier, so their work also serves the barriers with lower numbers.
 fn relayed_id(state: &ShardState, (id, number): (u64, u64)) -> u64 {
     let boot = state.view.member(state.view.me).map_or(0, |me| me.boot_id);
-    seahash::hash([id, number, state.view.me.0, state.core.0.into(), boot].map(u64::to_le_bytes).as_flattened())
+    let parts = [id, number, state.view.me.0, state.core.0.into(), boot];
+    seahash::hash(parts.map(u64::to_le_bytes).as_flattened()) | IS_RELAYED
 }
 
 fn can_gather(state: &ShardState) -> bool {

@@ -411,13 +411,12 @@ impl ShardState {
         Some(lsn)
     }
 
-    /// Returns the id of a barrier of which no shard has heard yet.
+    /// Returns the id of a barrier of which no shard has heard yet. It is even, since odd ids are those of relays.
     pub(crate) fn new_barrier_id(&mut self) -> u64 {
         self.barriers += 1;
         let boot = self.view.member(self.view.me).map_or(0, |me| me.boot_id);
-        seahash::hash(
-            [boot, self.core.0.into(), self.now.instant.0, self.barriers].map(u64::to_le_bytes).as_flattened(),
-        )
+        let parts = [boot, self.core.0.into(), self.now.instant.0, self.barriers];
+        seahash::hash(parts.map(u64::to_le_bytes).as_flattened()) << 1
     }
 
     /// Returns the send time for a forwarded request. It includes suspends, because a peer takes a clock that has

@@ -215,8 +215,6 @@ impl LayoutTracker {
             Some(CompletedStep::None) => ChangeStep::Write,
             Some(CompletedStep::Write) => ChangeStep::Transfer,
             Some(CompletedStep::Transfer) if table.version() >= ClusterVersion::SIXTH => ChangeStep::Confirm,
-            // Another member may have finalized the upgrade already, and its barriers then rely on the resync.
-            Some(CompletedStep::Transfer) if table.local_record().min_version > table.version() => self.step,
             Some(CompletedStep::Confirm) => ChangeStep::Resync,
             Some(CompletedStep::Transfer | CompletedStep::Resync) => {
                 self.is_dirty |= self.completed < CompletedStep::Ready;

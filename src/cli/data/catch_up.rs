@@ -41,7 +41,9 @@ impl CatchUp {
                 "the cluster cannot prove that no write is missing: finish its upgrade first",
             ));
         }
-        if !page.waiting_for.is_empty() {
+        if page.waiting_for.is_empty() {
+            self.stalled_since = None;
+        } else {
             self.wait_for(&sorted_list(page.waiting_for.clone()), page.progress, Instant::now())?;
         }
         Ok(false)
@@ -58,7 +60,7 @@ impl CatchUp {
         if now - *self.stalled_since.get_or_insert(now) >= MAX_OUTAGE {
             return Err(CliError::failure(format!(
                 "acknowledged writes could be missing without {nodes}, which did not catch up or respond for {} s: \
-                 bring them back, and run the command again",
+                 bring them back, or let their transfers finish, and run the command again",
                 MAX_OUTAGE.as_secs()
             )));
         }

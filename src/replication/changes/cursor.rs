@@ -2,14 +2,15 @@
 //!
 //! ```text
 //! text     = partition in decimal, ".", base64url of: format u8 (1), cluster u64, hash of the prefix u64, replicas u8,
-//!            skipped u8, flags u8 (1 listing, 2 barrier), [flags u8 (1 after), [key]], [barrier], count varint,
-//!            members, checksum u32
+//!            skipped u8, flags u8 (1 listing, 2 barrier, 4 layout), [flags u8 (1 after), [key]], [barrier],
+//!            [layout varint], count varint, members, checksum u32
 //! barrier  = id u64, polls u8, flags u8 (1 stale, 2 proof, 4 no gap, 8 total)
-//! member   = node u64, generation varint, flags u8 (1 lost, 2 skipped, 4 witness),
-//!            state u8 (0 unknown, 1 at, 2 finished), [position]
+//! member   = node u64, generation varint, flags u8 (1 lost, 2 skipped, 4 witness, 8 target),
+//!            state u8 (0 unknown, 1 at, 2 finished), [position], [position of the target]
 //! position = boot varint, segment varint, offset varint
 //! ```
-//! The partition is that of the listing, or else 0. The checksum covers it too.
+//! The partition is that of the listing, or else 0. The checksum covers it too. A layout and a target need cluster
+//! version 6.
 
 use std::collections::BTreeMap;
 
@@ -29,6 +30,7 @@ const MIN_MEMBER_BYTES: usize = 11;
 
 const HAS_LISTING: u8 = 1;
 const HAS_BARRIER: u8 = 2;
+const HAS_LAYOUT: u8 = 4;
 
 const IS_STALE: u8 = 1;
 const HAS_PROOF: u8 = 2;
@@ -38,14 +40,17 @@ const IS_TOTAL: u8 = 8;
 const IS_LOST: u8 = 1;
 const IS_SKIPPED: u8 = 2;
 const IS_WITNESS: u8 = 4;
+const HAS_TARGET: u8 = 8;
 
 /// How far a consumer has followed the changes of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChangeCursor {
     /// While the existing keys are being listed: the partition, and the key after which it continues.
     pub listing: Option<(Partition, Option<Key>)>,
-    /// The lowest number of replicas that the cluster has been seen to have since the last complete page.
+    /// The lowest number of replicas that the cluster has had since the last complete page.
     pub replicas: u8,
+    /// The number of the oldest layout that was in use at that page.
+    pub layout: Option<u64>,
     /// Until the first complete page: the highest number of a partition's replicas that were [`ReadState::Unknown`].
     pub skipped: u8,
     /// An entry for each record of the member table, including those of removed nodes. A cursor that only waits for a
@@ -64,7 +69,7 @@ pub struct Barrier {
     pub polls: u8,
     /// Whether a log was lost after the first poll, so that the barrier cannot make up for it.
     pub is_stale: bool,
-    /// What holds once the logs of the [witnesses](MemberPosition::is_witness) have been read to their ends.
+    /// What holds once the logs of the [witnesses](MemberPosition::is_witness) have been read far enough.
     pub proof: Option<Proof>,
 }
 
@@ -88,14 +93,26 @@ pub struct MemberPosition {
     pub is_lost: bool,
     /// Whether it has missed the part between the cursor's creation and the node's first response.
     pub is_skipped: bool,
-    /// Whether the [`Proof`] relies on this log.
+    /// Whether the [`Proof`] relies on a part of this log that has not been read yet.
     pub is_witness: bool,
+    /// Where that part ends: at the end that the log had when it was first read after the proof.
+    pub target: Option<LogPosition>,
 }
 
 impl MemberPosition {
     /// Returns a position in a log of which nothing was missed.
     pub fn new(generation: u32, state: ReadState) -> MemberPosition {
-        MemberPosition { generation, state, is_lost: false, is_skipped: false, is_witness: false }
+        MemberPosition { generation, state, is_lost: false, is_skipped: false, is_witness: false, target: None }
+    }
+
+    /// Records that a page has been read up to `position`, while the log ended at `end`. A witness is done once it has
+    /// reached its target, however much has been logged since.
+    pub(crate) fn approach_target(&mut self, position: LogPosition, end: Option<LogPosition>) {
+        // After a crash, the keys before the target may have been logged again behind it.
+        let is_valid = |target: &LogPosition| end.is_some_and(|end| end.segment.boot == target.segment.boot);
+        let target = self.target.filter(is_valid).or(end);
+        self.is_witness &= target.is_none_or(|target| position < target);
+        self.target = if self.is_witness { target } else { None };
     }
 
     /// Returns whether the consumer has missed a part of the log.
@@ -141,7 +158,11 @@ impl ChangeCursor {
         bytes.put_u64_le(fold(cluster));
         bytes.put_u64_le(seahash::hash(prefix));
         bytes.extend([self.replicas, self.skipped]);
-        bytes.put_u8(flag(self.listing.is_some(), HAS_LISTING) | flag(self.barrier.is_some(), HAS_BARRIER));
+        bytes.put_u8(
+            flag(self.listing.is_some(), HAS_LISTING)
+                | flag(self.barrier.is_some(), HAS_BARRIER)
+                | flag(self.layout.is_some(), HAS_LAYOUT),
+        );
         if let Some((_, after)) = &self.listing {
             put_option(&mut bytes, after.as_ref(), put_key);
         }
@@ -150,6 +171,9 @@ impl ChangeCursor {
             bytes.put_u64_le(id);
             bytes.extend([polls, flag(is_stale, IS_STALE) | proof.unwrap_or(0)]);
         }
+        if let Some(layout) = self.layout {
+            put_varint(&mut bytes, layout);
+        }
         put_varint(&mut bytes, self.members.len() as u64);
         for (node, member) in &self.members {
             bytes.put_u64_le(node.0);
@@ -157,7 +181,8 @@ impl ChangeCursor {
             bytes.put_u8(
                 flag(member.is_lost, IS_LOST)
                     | flag(member.is_skipped, IS_SKIPPED)
-                    | flag(member.is_witness, IS_WITNESS),
+                    | flag(member.is_witness, IS_WITNESS)
+                    | flag(member.target.is_some(), HAS_TARGET),
             );
             match member.state {
                 ReadState::Unknown => bytes.put_u8(0),
@@ -166,6 +191,9 @@ impl ChangeCursor {
                     position.put(&mut bytes);
                 }
                 ReadState::Finished => bytes.put_u8(2),
+            }
+            if let Some(target) = member.target {
+                target.put(&mut bytes);
             }
         }
         ChangeCursor::seal(self.listing.as_ref().map_or(0, |(partition, _)| partition.0), bytes)
@@ -222,13 +250,14 @@ fn get_cursor(partition: Partition, from: &mut Reader) -> Result<(u64, u64, Chan
     }
     let (cluster, prefix) = (from.u64("cluster")?, from.u64("prefix")?);
     let [replicas, skipped] = from.array("replicas")?;
-    let flags = from.flags("flags", HAS_LISTING | HAS_BARRIER)?;
+    let flags = from.flags("flags", HAS_LISTING | HAS_BARRIER | HAS_LAYOUT)?;
     let listing = if flags & HAS_LISTING == 0 { None } else { Some((partition, from.option("after", Reader::key)?)) };
     let barrier = if flags & HAS_BARRIER == 0 { None } else { Some(get_barrier(from)?) };
+    let layout = if flags & HAS_LAYOUT == 0 { None } else { Some(from.varint("layout")?) };
     let count = from.varint_count("members", MAX_NODES, MIN_MEMBER_BYTES)?;
     let members = (0..count).map(|_| get_member(from)).collect::<Result<_>>()?;
     from.finish()?;
-    Ok((cluster, prefix, ChangeCursor { listing, replicas, skipped, members, barrier }))
+    Ok((cluster, prefix, ChangeCursor { listing, replicas, layout, skipped, members, barrier }))
 }
 
 fn get_barrier(from: &mut Reader) -> Result<Barrier> {
@@ -242,7 +271,7 @@ fn get_member(from: &mut Reader) -> Result<(NodeId, MemberPosition)> {
     let node = NodeId(from.u64("node")?);
     let generation = from.varint("generation")?;
     let generation = u32::try_from(generation).map_err(|_| unknown_tag("generation", generation))?;
-    let flags = from.flags("flags", IS_LOST | IS_SKIPPED | IS_WITNESS)?;
+    let flags = from.flags("flags", IS_LOST | IS_SKIPPED | IS_WITNESS | HAS_TARGET)?;
     let [is_lost, is_skipped, is_witness] = [IS_LOST, IS_SKIPPED, IS_WITNESS].map(|bit| flags & bit != 0);
     let state = match from.u8("state")? {
         0 => ReadState::Unknown,
@@ -250,7 +279,8 @@ fn get_member(from: &mut Reader) -> Result<(NodeId, MemberPosition)> {
         2 => ReadState::Finished,
         tag => return Err(unknown_tag("state", tag)),
     };
-    Ok((node, MemberPosition { generation, state, is_lost, is_skipped, is_witness }))
+    let target = if flags & HAS_TARGET == 0 { None } else { Some(LogPosition::get(from)?) };
+    Ok((node, MemberPosition { generation, state, is_lost, is_skipped, is_witness, target }))
 }
 
 #[cfg(test)]
@@ -269,6 +299,7 @@ mod tests {
         ChangeCursor {
             listing,
             replicas: 3,
+            layout: None,
             skipped: 1,
             members: (1..).zip(states).map(member).collect(),
             barrier: None,
@@ -280,9 +311,25 @@ mod tests {
         let mut cursor = cursor();
         let proof = Some(Proof { has_no_gap: true, is_total: false });
         cursor.barrier = Some(Barrier { id: 9, polls: 2, is_stale: true, proof });
-        let member = MemberPosition { is_skipped: true, is_witness: true, ..cursor.members[&NodeId(2)] };
+        cursor.layout = Some(300);
+        let target = Some(LogPosition { offset: 700, ..LogPosition::default() });
+        let member = MemberPosition { is_skipped: true, is_witness: true, target, ..cursor.members[&NodeId(2)] };
         cursor.members.insert(NodeId(2), member);
         assert_eq!(ChangeCursor::decode(&cursor.encode(CLUSTER, b""), CLUSTER, b""), Ok(cursor));
+    }
+
+    #[test]
+    fn witness_is_read_only_to_its_first_end_unless_it_has_restarted() {
+        let at = |(boot, offset)| LogPosition { segment: SegmentName { boot, index: 1 }, offset };
+        let pages_needed = |pages: &[[(u64, u64); 2]]| {
+            let mut member = MemberPosition { is_witness: true, ..MemberPosition::new(0, ReadState::Unknown) };
+            pages.iter().position(|[position, end]| {
+                member.approach_target(at(*position), Some(at(*end)));
+                !member.is_witness
+            })
+        };
+        assert_eq!(pages_needed(&[[(1, 10), (1, 30)], [(1, 20), (1, 60)], [(1, 30), (1, 90)]]), Some(2));
+        assert_eq!(pages_needed(&[[(1, 10), (1, 30)], [(2, 5), (2, 20)], [(2, 20), (2, 90)]]), Some(2));
     }
 
     #[test]

@@ -1,15 +1,17 @@
 //! Finds out whether a consumer has every write that was acknowledged before it asked (docs/internals/changes.md).
 //!
-//! The question is a *barrier* in the cursor. Each request that reaches the ends of the logs polls the shards, until
-//! they have gathered enough for the coverage (`coverage.rs`) to have no gap. The consumer has then caught up as
-//! soon as it has read the logs of the witnesses to their ends once more.
+//! The question is a *barrier* in the cursor. Each request polls the shards, until they have gathered enough for the
+//! coverage (`coverage.rs`) to have no gap. The consumer has then caught up as soon as it has read the log of each
+//! witness up to the end that it has next. These ends stay in the cursor, because under load the logs outrun a reader.
+//!
+//! While a layout change transfers data, a barrier covers only the old layout, and the change carries the result over.
 //!
 //! A barrier also makes up for lost logs. Once all replicas have gathered everything, the other logs have the keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_hedging::peers::PeerCore;
-use sloop_wire::message::CatchUpStatus;
+use sloop_wire::message::{CatchUpStatus, ChangedKeys};
 use sloop_wire::pager::Cursor;
 use sloop_wire::ring::Partition;
 use sloop_wire::timeouts::CHANGE_READ_TIMEOUT;
@@ -17,7 +19,7 @@ use sloop_wire::types::{Instant, NodeId};
 
 use super::context::RequestContext;
 use super::coverage::{Coverage, Holders};
-use crate::changes::{Barrier, ChangeCursor, Proof};
+use crate::changes::{Barrier, ChangeCursor, Proof, ReadState};
 use crate::peer::{Gather, Gathered, PeerRequest, PeerResponse, PeerResult};
 use crate::state::ShardState;
 use crate::state::continuations::RequestRpc;
@@ -27,7 +29,7 @@ use crate::state::verdict::Verdict;
 /// up for lost logs.
 const MAX_PATIENT_POLLS: u8 = 20;
 
-/// What follows a page that has reached the ends of the logs.
+/// What follows a page.
 #[derive(Debug)]
 pub(super) enum Step {
     /// The reply has this status.
@@ -45,6 +47,7 @@ pub(super) struct Poll {
     responsive: BTreeSet<NodeId>,
     /// Whether every log was read.
     has_all_logs: bool,
+    uses_logs: bool,
     /// The [`View::topology_digest`](crate::ring::View::topology_digest) with which each member was asked.
     topologies: BTreeMap<NodeId, u64>,
     awaited: BTreeSet<PeerCore>,
@@ -54,24 +57,22 @@ pub(super) struct Poll {
 
 /// Returns a barrier of which no shard has heard yet.
 fn new_barrier(cx: &mut RequestContext) -> Barrier {
-    cx.shared.barriers += 1;
-    let boot = cx.state.view.member(cx.state.view.me).map_or(0, |me| me.boot_id);
-    let parts = [boot, cx.state.core.0.into(), cx.now().0, cx.shared.barriers];
-    Barrier { id: seahash::hash(parts.map(u64::to_le_bytes).as_flattened()), polls: 0, is_stale: false, proof: None }
+    Barrier { id: cx.state.new_barrier_id(), polls: 0, is_stale: false, proof: None }
 }
 
-/// Continues the cursor's barrier, or starts one. The `responsive` members' logs have just been read to their ends.
+/// Continues the cursor's barrier, or starts one. The `responsive` members' logs have just been read for `page`.
 pub(super) fn advance(
     cx: &mut RequestContext,
     cursor: &mut ChangeCursor,
     prefix: &[u8],
     responsive: BTreeSet<NodeId>,
-    has_all_logs: bool,
+    page: &ChangedKeys,
 ) -> Step {
+    let has_all_logs = page.unresponsive == 0;
     let mut barrier = cursor.barrier.take().unwrap_or_else(|| new_barrier(cx));
     let mut unread = Vec::new();
     for (node, member) in &mut cursor.members {
-        member.is_witness &= barrier.proof.is_some() && !responsive.contains(node);
+        member.is_witness &= barrier.proof.is_some();
         if member.is_witness {
             unread.push(*node);
         }
@@ -79,6 +80,9 @@ pub(super) fn advance(
     // Under load, most pages may lack some log, so only a witness that is unreachable calls for another proof.
     if !unread.is_empty() && unread.iter().all(|node| is_reachable(cx.state, *node)) {
         cursor.barrier = Some(barrier);
+        if unread.iter().any(|node| responsive.contains(node)) {
+            return Step::Reply(CatchUpStatus::default());
+        }
         let waiting_for = unread.into_iter().map(|node| cx.state.view.node_name(node)).collect();
         return Step::Reply(CatchUpStatus { waiting_for, ..CatchUpStatus::default() });
     }
@@ -100,7 +104,7 @@ pub(super) fn advance(
     let next = |partition: &Partition| first.clone().skip_to(partition.0 + 1).partition();
     let partitions = Vec::from_iter(std::iter::successors(first.partition(), next));
     let mut holders = Holders::new();
-    for layout in cx.state.view.write_layouts() {
+    for layout in cx.state.view.barrier_layouts() {
         holders.extend(partitions.iter().map(|&partition| ((layout.id(), partition), layout.holders(partition))));
     }
     let mut poll = Box::new(Poll {
@@ -108,6 +112,7 @@ pub(super) fn advance(
         holders,
         responsive,
         has_all_logs,
+        uses_logs: !cursor.members.is_empty(),
         topologies: BTreeMap::new(),
         awaited: BTreeSet::new(),
         until: cx.now() + CHANGE_READ_TIMEOUT + 2 * cx.state.view.max_rtt(),
@@ -116,7 +121,7 @@ pub(super) fn advance(
     let witnesses = poll.witnesses(cx.state, cursor, false);
     // Without logs, only a poll shows that the others are there, and that this node's layout is current.
     let has_heard = !cursor.members.is_empty() || cx.state.view.members.len() == 1;
-    if has_heard && !cursor.has_losses() && poll.gaps(cx.state, &witnesses).next().is_none() {
+    if has_heard && !page.has_more && !cursor.has_losses() && poll.gaps(cx.state, &witnesses).next().is_none() {
         return Step::Reply(CatchUpStatus { is_done: true, ..CatchUpStatus::default() });
     }
     poll.start(cx, barrier.id, barrier.polls > 0 || cursor.has_losses() || (has_heard && !has_all_logs));
@@ -131,7 +136,7 @@ impl Poll {
         let view = &*cx.state.view;
         let mut shards = BTreeMap::new();
         for &partition in &self.partitions {
-            let replicas = view.write_layouts().flat_map(|layout| layout.replicas(partition));
+            let replicas = view.barrier_layouts().flat_map(|layout| layout.replicas(partition));
             for node in replicas.filter(|node| self.responsive.contains(node)) {
                 shards.extend(cx.state.peer_core((partition, node)).map(|core| (core, partition)));
             }
@@ -182,13 +187,14 @@ impl Poll {
         }
         for (node, member) in &mut cursor.members {
             member.is_witness = witnesses.contains(node) && member.is_being_read();
+            member.target = None;
         }
         cursor.barrier = Some(Barrier { proof: Some(Proof { has_no_gap, is_total }), ..barrier });
         (status, true)
     }
 
     fn coverage<'a>(&'a self, state: &'a ShardState) -> Coverage<'a> {
-        Coverage { view: &state.view, reports: &self.reports, known_holders: &self.holders }
+        Coverage { view: &state.view, reports: &self.reports, known_holders: &self.holders, uses_logs: self.uses_logs }
     }
 
     /// Returns the nodes whose writes reach the reader. Without logs these are all, since its reads need a majority.
@@ -204,18 +210,29 @@ impl Poll {
             return BTreeSet::new();
         }
         let is_whole = |node: &NodeId| ignores_losses || cursor.members.get(node).is_some_and(|log| !log.has_loss());
-        self.responsive.iter().copied().filter(is_whole).collect()
+        let witnesses: BTreeSet<NodeId> = self.responsive.iter().copied().filter(is_whole).collect();
+        // Likewise, only the replicas of an earlier layout have logged the writes that have moved since.
+        let has_moved = cursor.layout.is_some_and(|layout| layout < state.view.layout.id().number);
+        let unread = cursor.members.iter().filter(|(node, log)| {
+            !witnesses.contains(node) && (log.state != ReadState::Finished || (log.is_lost && !ignores_losses))
+        });
+        if has_moved && unread.count() > usize::from(cursor.replicas / 2) { BTreeSet::new() } else { witnesses }
     }
 
     /// Returns the nodes to wait for, for each partition in which the reader may miss a write. No item is empty.
     fn gaps<'a>(&'a self, state: &'a ShardState, witnesses: &'a BTreeSet<NodeId>) -> impl Iterator<Item = Vec<NodeId>> {
-        let layouts = state.view.write_layouts();
+        // The resync waits for every node of the old layout, so one of them must confirm that it is still to come.
+        let is_old = |node| state.view.has_data(&state.view.layout, node);
+        let is_unconfirmed = state.view.defers_pending_layout()
+            && !is_old(state.view.me)
+            && !self.reports.keys().any(|(node, _)| is_old(*node));
+        let layouts = state.view.barrier_layouts();
         let all = layouts.flat_map(|layout| self.partitions.iter().map(move |partition| (&**layout, *partition)));
         all.filter_map(move |(layout, partition)| {
             let coverage = self.coverage(state);
             let responsive = layout.replicas(partition).filter(|node| self.responsive.contains(node)).count();
             let is_unreadable = layout.id() == state.view.layout.id() && 2 * responsive <= layout.replica_count();
-            let has_gap = is_unreadable || coverage.can_escape(layout, partition, witnesses);
+            let has_gap = is_unreadable || is_unconfirmed || coverage.can_escape(layout, partition, witnesses);
             has_gap.then(|| coverage.culprits(layout, partition, &self.responsive))
         })
     }

@@ -25,6 +25,8 @@ pub(super) struct Coverage<'a> {
     pub(super) view: &'a View,
     pub(super) reports: &'a BTreeMap<PeerCore, Gathered>,
     pub(super) known_holders: &'a Holders,
+    /// Whether the reader relies on change logs, and not only on reads from a majority.
+    pub(super) uses_logs: bool,
 }
 
 impl Coverage<'_> {
@@ -39,9 +41,15 @@ impl Coverage<'_> {
             let gatherers = witnesses.iter().filter(|witness| self.has_gathered(**witness, (partition, holder)));
             !self.has_data(layout, holder) || gatherers.count() < half
         });
+        // Every read avoids a lost replica, and its successor copies from all others, so reads still meet its writes.
+        let is_lost = |node: NodeId| layout.is_replica(node, partition) && !self.has_data(layout, node);
+        let counts_lost = !self.uses_logs
+            && self.view.change.is_some()
+            && layout.replicas(partition).filter(|node| is_lost(*node)).count() < half;
         let can_form = |quorum: usize, counts: &dyn Fn(NodeId) -> bool| {
             let nodes = uncovered.iter().filter(|node| counts(**node));
-            let seen = nodes.clone().filter(|node| witnesses.contains(node)).count();
+            let seen =
+                nodes.clone().filter(|node| witnesses.contains(node) || (counts_lost && is_lost(**node))).count();
             nodes.count() - seen + seen.min(half - 1) >= quorum
         };
         let can_form_locally = |replica| {
@@ -64,14 +72,16 @@ impl Coverage<'_> {
     }
 
     /// Returns at least one node to blame for a gap: the holders that are not `responsive`, or else the replicas that
-    /// are still gathering, or else all replicas.
+    /// are still gathering, or else those of the newest layout. It never names a removed node.
     pub(super) fn culprits(&self, layout: &Layout, partition: Partition, responsive: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let is_absent = |node: &NodeId| !responsive.contains(node) || !self.has_data(layout, *node);
-        let (absent, present): (Vec<_>, Vec<_>) = self.holders(layout, partition).into_iter().partition(is_absent);
+        let holders = self.holders(layout, partition).into_iter().filter(|node| !self.view.is_removed(*node));
+        let (absent, present): (Vec<_>, Vec<_>) = holders.partition(is_absent);
         let is_behind = |replica: &NodeId| !present.iter().all(|node| self.has_gathered(*replica, (partition, *node)));
-        let behind = layout.replicas(partition).filter(is_behind).collect();
-        let blamed = [absent, behind].into_iter().find(|nodes| !nodes.is_empty());
-        blamed.unwrap_or_else(|| layout.replicas(partition).collect())
+        let behind = self.live_replicas(layout, partition).filter(is_behind).collect();
+        let newest = self.view.change.as_ref().map_or(layout, |change| &change.pending);
+        let blamed = [absent, behind, self.live_replicas(newest, partition).collect()];
+        blamed.into_iter().find(|nodes| !nodes.is_empty()).unwrap_or_else(|| vec![self.view.me])
     }
 
     /// Returns the nodes that may have acknowledged a write that some replica lacks.
@@ -99,10 +109,9 @@ impl Coverage<'_> {
     fn has_gathered(&self, replica: NodeId, (partition, source): (Partition, NodeId)) -> bool {
         let core = self.view.member(replica).map(|member| (replica, member.cores.core_of(partition)));
         replica == source
-            || core.and_then(|core| self.reports.get(&core)).is_some_and(|report| {
-                let is_replica = self.view.is_lasting_replica(source, partition);
-                (if is_replica { &report.replicas } else { &report.fallbacks }).contains(&source)
-            })
+            || core
+                .and_then(|core| self.reports.get(&core))
+                .is_some_and(|report| report.includes(self.view, (partition, source)))
     }
 }
 
@@ -137,7 +146,7 @@ mod tests {
         let report = Gathered { fallbacks: up.clone(), replicas: up.clone(), copies: 0 };
         let reporters = if has_gathered { &up[..] } else { &[] };
         let reports = reporters.iter().map(|node| ((*node, CoreId(0)), report.clone())).collect();
-        let coverage = Coverage { view: &view, reports: &reports, known_holders: &Holders::new() };
+        let coverage = Coverage { view: &view, reports: &reports, known_holders: &Holders::new(), uses_logs: true };
         let witnesses = up.into_iter().collect();
         (0..16).any(|partition| coverage.can_escape(&view.layout, Partition(partition), &witnesses))
     }

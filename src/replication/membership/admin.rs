@@ -39,7 +39,7 @@ pub(super) fn on_command(state: &mut MembershipState, id: CommandId, command: Ad
         AdminCommand::Commit => commit(state, &BTreeSet::new()),
         AdminCommand::CommitWithLoss(accepted_loss) => commit(state, &accepted_loss),
         AdminCommand::Clear => clear(state),
-        AdminCommand::Cancel => state.layouts.request_cancel(&state.table),
+        AdminCommand::Cancel => state.layouts.request_cancel(&mut state.table),
         AdminCommand::FinalizeUpgrade => finalize_upgrade(state),
         AdminCommand::IfPlan { revision, command } if revision == Planner::new(state).plan().revision() => {
             return on_command(state, id, *command, env);
@@ -139,6 +139,15 @@ fn commit(state: &mut MembershipState, accepted_loss: &BTreeSet<Partition>) -> R
     }
     for change in staged.iter().filter(|change| change.kind.can_be_queued() && change.kind != ChangeKind::Remove) {
         stage(state, change.node, |record, me| record.intent.set(me, Intent::JoinCommitted))?;
+    }
+    // A cancellation has staged the removals of its layout again, and they would hold up the restore of the others.
+    let current = Arc::clone(&state.layouts.accepted().current);
+    for node in current.nodes() {
+        if state.table.get(node.id).is_some_and(|record| record.is_removed() && record.intent.value == Intent::Stay)
+            && state.layouts.is_cancelling(&state.table)
+        {
+            stage(state, node.id, |record, me| record.intent.set(me, Intent::Remove))?;
+        }
     }
     Ok(())
 }

@@ -19,6 +19,7 @@ use super::merkle::{LEAVES_PER_TREE, LeafSet, RegisterLeaves};
 use crate::causality::entries::EncodedEntries;
 use crate::changes::{LogPage, LogQuery};
 use crate::peer::background_work::BackgroundWork;
+use crate::ring::View;
 
 /// A request to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,6 +97,13 @@ pub struct Gathered {
     pub replicas: Vec<NodeId>,
     /// Number of copies of partitions that it has gathered.
     pub copies: u32,
+}
+
+impl Gathered {
+    /// Returns whether the shard has gathered a node's copy of one of its partitions.
+    pub(crate) fn includes(&self, view: &View, (partition, node): (Partition, NodeId)) -> bool {
+        (if view.is_lasting_replica(node, partition) { &self.replicas } else { &self.fallbacks }).contains(&node)
+    }
 }
 
 /// Asks a replica whether a register is its newest one, and whether it has durably voted for it.
@@ -208,6 +216,9 @@ pub struct Compare {
 pub enum TreeLevel {
     /// The root.
     Root,
+    /// The root, or 0 if the receiver knows that none of its copies has counted towards a quorum of the layout that
+    /// reads use. It needs cluster version 6.
+    CountedRoot,
     /// All [`LEAVES_PER_TREE`] leaves.
     Leaves,
 }
@@ -476,7 +487,7 @@ impl TreeLevel {
     /// Returns the number of digests per partition.
     pub fn digests(self) -> usize {
         match self {
-            TreeLevel::Root => 1,
+            TreeLevel::Root | TreeLevel::CountedRoot => 1,
             TreeLevel::Leaves => LEAVES_PER_TREE,
         }
     }

@@ -2,6 +2,7 @@
 //! never moves data.
 
 use core::net::{Ipv4Addr, SocketAddr};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -99,6 +100,8 @@ pub struct View {
     /// The members that store nothing but the partitions that they [hold](Layout::holders) in `layout`, sorted by id.
     /// It is `None` until all members have finished the change to that layout, and during the next change.
     pub cleaned_up: Option<Vec<NodeId>>,
+    /// For each number of replicas that the cluster has raised since version 6, the number of its last layout.
+    pub outgrown: BTreeMap<u8, u64>,
 }
 
 impl View {
@@ -135,6 +138,7 @@ impl View {
             records: Arc::new([NodeRecord { node, generation: 0, standing: Standing::Active }]),
             clock: ClusterClock::default(),
             cleaned_up: None,
+            outgrown: BTreeMap::new(),
         }
     }
 
@@ -162,7 +166,7 @@ impl View {
     pub(crate) fn has_same_placement(&self, other: &View) -> bool {
         let layouts = |view: &View| {
             let change = view.change.as_ref().map(|change| (change.current.id(), change.pending.id(), change.step));
-            (view.epoch > 0, view.layout.id(), change)
+            (view.epoch > 0, view.layout.id(), change, view.defers_pending_layout())
         };
         let member = |member: &Member| (member.node, member.data_dir_id, member.is_removed, member.cores);
         layouts(self) == layouts(other) && self.members.iter().map(member).eq(other.members.iter().map(member))
@@ -193,20 +197,34 @@ impl View {
         self.write_layouts().take(if self.reads_use_newest() { 1 } else { 2 })
     }
 
+    /// Returns whether a barrier may leave the pending layout to the [resync](ChangeStep::Resync) that is still to
+    /// come. Covering it would take as long as the transfers.
+    pub(crate) fn defers_pending_layout(&self) -> bool {
+        self.version >= ClusterVersion::SIXTH
+            && self.change.as_ref().is_some_and(|change| change.step <= ChangeStep::Transfer)
+    }
+
+    /// Returns the layouts whose replicas gather writes for a barrier.
+    pub(crate) fn barrier_layouts(&self) -> impl Iterator<Item = &Arc<Layout>> {
+        self.write_layouts().take(if self.defers_pending_layout() { 1 } else { 2 })
+    }
+
     /// Returns whether the node is a replica of the partition in any layout that writes use.
     pub fn is_write_replica(&self, node: NodeId, partition: Partition) -> bool {
         self.write_layouts().any(|layout| layout.is_replica(node, partition))
     }
 
-    /// Returns whether the node is a replica of the partition in every layout that writes use.
+    /// Returns whether the node is a replica of the partition in every layout that barriers cover.
     pub(crate) fn is_lasting_replica(&self, node: NodeId, partition: Partition) -> bool {
-        self.write_layouts().all(|layout| layout.is_replica(node, partition))
+        self.barrier_layouts().all(|layout| layout.is_replica(node, partition))
     }
 
-    /// Returns a digest on which two nodes agree if they know the same layouts, data directories and cores of `node`.
+    /// Returns a digest on which two nodes agree if they know the same layouts, data directories and cores of `node`,
+    /// and their barriers cover the same layouts.
     pub(crate) fn topology_digest(&self, node: NodeId) -> u64 {
         let mut layouts = Vec::from_iter(self.write_layouts().map(|layout| layout.id().hash));
         layouts.sort_unstable();
+        layouts.extend(self.defers_pending_layout().then_some(self.layout.id().hash));
         let cores = self.member(node).map(|member| [member.cores.count.into(), member.cores.salt]);
         let members = self.members.iter().filter(|member| self.write_layouts().any(|it| it.contains(member.node)));
         let directories = members.map(|member| member.data_dir_id as u64);
@@ -380,12 +398,33 @@ impl View {
     /// replicas in any write layout, best first. The order is the same on every node.
     pub fn fallbacks(&self, partition: Partition) -> Vec<NodeId> {
         let holders = self.write_layouts().flat_map(|layout| layout.holders(partition));
-        let is_removed = |node| self.member(node).is_some_and(|member| member.is_removed);
-        let is_fallback = |node: &NodeId| !self.is_write_replica(*node, partition) && !is_removed(*node);
+        let is_fallback = |node: &NodeId| !self.is_write_replica(*node, partition) && !self.is_removed(*node);
         let mut fallbacks: Vec<NodeId> = holders.filter(is_fallback).collect();
         fallbacks.sort_unstable_by_key(|node| rendezvous_rank(*node, partition));
         fallbacks.dedup();
         fallbacks
+    }
+
+    /// Returns the nodes that can count as fallbacks in one of the write layouts: the partition's
+    /// [fallbacks](View::fallbacks), followed by its replicas in the other layout of a change.
+    pub fn fallbacks_in(&self, layout: &Layout, partition: Partition) -> Vec<NodeId> {
+        let mut nodes = self.fallbacks(partition);
+        if self.has_stand_ins() {
+            let replicas = self.write_layouts().flat_map(|other| other.replicas(partition));
+            nodes.extend(replicas.filter(|node| !layout.is_replica(*node, partition) && !self.is_removed(*node)));
+        }
+        nodes
+    }
+
+    /// Returns whether a layout change is in progress in which the replicas of each layout may stand in as fallbacks in
+    /// the other. The barriers of cluster version 5 do not look for such copies.
+    pub(crate) fn has_stand_ins(&self) -> bool {
+        self.change.is_some() && self.version >= ClusterVersion::SIXTH
+    }
+
+    /// Returns whether a node [has been removed](Member::is_removed), but is still in a layout.
+    pub fn is_removed(&self, node: NodeId) -> bool {
+        self.member(node).is_some_and(|member| member.is_removed)
     }
 
     /// Returns the members that take part in a partition's rounds of garbage collection, because they may have versions

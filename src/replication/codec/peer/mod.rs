@@ -28,6 +28,7 @@
 //! 0x37  hints     partition u16, node u64
 //! 0x38  changes   partition u16, prefix, flags u8 (1 from), [position], max_bytes u32
 //! 0x39  gather    partition u16, barrier u64, topology u64, flags u8 (1 from replicas too)
+//! 0x3a  counted   as compare
 //!
 //! kind  response  body
 //! 0xa0  stored
@@ -48,8 +49,8 @@
 //! 0xaf  outbid    ballot
 //! 0xc0  backlog   hints u64
 //! 0xc1  promise   upper bound on the time u64, flags u8 (1 present), [versions]
-//! 0xc2  changes   generation u32, flags u8 (1 has a log), [flags u8 (1 lost, 2 more), position, count u32,
-//!                 blocks (time u64, position, count u32, keys)]
+//! 0xc2  changes   generation u32, flags u8 (1 has a log), [flags u8 (1 lost, 2 more, 4 end), position, [position],
+//!                 count u32, blocks (time u64, position, count u32, keys)]
 //! 0xc3  gathered  nodes (fallbacks), nodes (replicas), copies u32
 //! 0xff  error     the request was not understood, and had no effect
 //!

@@ -1,0 +1,180 @@
+//! Requests, barriers and layout changes during a fault that does not end.
+
+use super::check;
+
+#[test]
+fn writes_succeed_while_two_dead_replicas_are_removed() {
+    check(
+        "cluster nodes=5
+         > put a 1 at replica1
+         > put b 1 at replica1
+         > put c 1 at replica1
+         > kill replica2 replica3
+         > wait 5s
+         > admin remove replica2 at replica1
+         > admin remove replica3 at replica1
+         > put k 2 at replica1 -> written
+         > hold transfers
+         > admin commit at replica1
+         > wait 3s
+         > put k 3 at replica1 -> written
+         > put k 4 at spare1 -> written
+         > put k 5 strict at replica1 -> 1 of 2 required | nothing was written
+         > get k at spare2 -> 1 of 2 required
+         > step at replica1 -> transfer
+         > release transfers
+         > wait until quiescent
+         > get k at spare2 -> found 4",
+    );
+}
+
+/// After the replacement only replica1 has the write, and replica3 cannot reach it.
+#[test]
+fn last_step_copies_through_another_replica_beside_a_cut_link() {
+    check(
+        "cluster nodes=4 hints=off
+         > cut replica3 from replica1 spare1
+         > clog replica1 to replica2
+         > clog spare1 to replica2
+         > put k 1 at replica1 -> written
+         > kill spare1
+         > wait 15s
+         > admin replace spare1 at replica2
+         > lose the disk of spare1
+         > heal
+         > cut replica1 from replica3
+         > join spare1 by replica2
+         > wait 1s
+         > stored k at replica3 -> nothing
+         > admin commit at replica2
+         > wait 5s
+         > step at replica3 -> no change
+         > stored k at replica3 -> 1",
+    );
+}
+
+#[test]
+fn barriers_pass_while_a_dead_node_is_removed() {
+    check(
+        "cluster nodes=4 feed
+         > put a 1 at replica1
+         > put b 1 at replica1
+         > put c 1 at replica1
+         > consume the feed
+         > kill replica3
+         > wait 5s
+         > put k 2 at replica1 -> written
+         > admin remove replica3 at replica1
+         > hold transfers
+         > admin commit at replica1
+         > put k 3 at replica2 -> written
+         > pass a barrier -> passed
+         > catch up -> passed
+         > step at spare1 -> transfer",
+    );
+}
+
+/// A barrier may bring a write to the old replicas when the new one has long finished its transfer.
+#[test]
+fn new_replica_has_the_later_writes_of_its_sources_before_reads_move() {
+    check(
+        "cluster nodes=4 r=3 w=1 hints=off
+         > admin leave replica3 at replica1
+         > admin commit at replica1 at once
+         > wait until replica2 is at transfer
+         > pause the membership of replica2
+         > wait 200ms
+         > clog replica1 to replica2 replica3 spare1
+         > put k 1 at replica1 -> written
+         > heal
+         > stored k at spare1 -> nothing
+         > resume replica2
+         > wait until spare1 is at read
+         > stored k at spare1 -> 1",
+    );
+}
+
+#[test]
+fn change_that_no_relay_could_finish_can_be_cancelled() {
+    check(
+        "cluster nodes=3 n=1 r=1 w=1
+         > put k 1 at replica1
+         > cut spare1 from spare2
+         > wait 5s
+         > admin zone replica1 a at replica1
+         > admin commit at replica1
+         > wait 5s
+         > step at spare1 -> resync | transfer
+         > admin cancel at replica1
+         > wait 2s
+         > step at spare1 -> no change",
+    );
+}
+
+/// Only the single replica has logged the write, and the others have copied it without a report.
+#[test]
+fn feed_needs_the_log_of_a_layout_that_came_and_went() {
+    for node in ["replica1", "replica2", "replica3"] {
+        check(&format!(
+            "cluster feed
+             > consume the feed
+             > admin replicas 1 at replica1
+             > admin commit at replica1
+             > wait until quiescent
+             > put k 1 at replica1 -> written
+             > admin replicas 3 at replica1
+             > admin commit at replica1
+             > wait until quiescent
+             > kill {node}
+             > wait 3s
+             > catch up -> waits for {node}
+             > start {node}
+             > wait 3s
+             > catch up -> passed
+             > consume the feed
+             > kill {node}
+             > wait 3s
+             > catch up -> passed"
+        ));
+    }
+}
+
+#[test]
+fn commit_during_a_cancellation_also_restores_the_removal_that_was_cancelled() {
+    check(
+        "cluster nodes=5
+         > put k 1 at replica1
+         > kill replica3
+         > wait 5s
+         > admin remove replica3 at replica1
+         > hold transfers
+         > admin commit at replica1
+         > kill spare2
+         > wait 5s
+         > admin cancel at replica2
+         > release transfers
+         > admin remove spare2 at replica1
+         > admin commit at replica1
+         > wait 10s
+         > step at replica1 -> no change
+         > stored k at spare1 -> 1",
+    );
+}
+
+#[test]
+fn removal_that_is_committed_during_a_cancellation_restores_the_replicas() {
+    check(
+        "cluster nodes=4
+         > put k 1 at replica1
+         > admin leave replica3 at replica1
+         > admin commit at replica1 at once
+         > kill replica3
+         > wait 5s
+         > admin cancel at replica2
+         > admin remove replica3 at replica1
+         > admin commit at replica1
+         > wait 5s
+         > step at replica1 -> no change
+         > stored k at spare1 -> 1",
+    );
+}

@@ -86,7 +86,8 @@ pub(super) struct ClientArgs {
 /// Options of commands that use the admin API.
 #[derive(FromArgs, Clone, Debug)]
 pub(super) struct AdminArgs {
-    /// HTTP address of a node, usually one port above its client port (default: $SLOOP_HTTP_ADDR, or 127.0.0.1:7601)
+    /// comma-separated HTTP addresses of nodes, usually one port above their client ports (default: $SLOOP_HTTP_ADDR,
+    /// or 127.0.0.1:7601)
     #[argh(option)]
     http: Option<String>,
     /// authentication token (default: $SLOOP_TOKEN, or read from $SLOOP_TOKEN_FILE)
@@ -176,26 +177,27 @@ impl ClientArgs {
 }
 
 impl AdminArgs {
-    fn raw_address(&self) -> String {
+    fn raw_addresses(&self) -> String {
         self.http.clone().or_else(|| env("SLOOP_HTTP_ADDR")).unwrap_or_else(|| DEFAULT_HTTP_ADDR.to_owned())
     }
 
-    /// Returns the host and port of the node's HTTP API. The argument may also be a URL, which is the form that nodes
+    /// Returns the host and port of each node's HTTP API. An address may also be a URL, which is the form that nodes
     /// print.
-    pub(super) fn address(&self) -> Result<String, CliError> {
-        let given = self.raw_address();
-        let url = given.trim();
-        let bare = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://")).unwrap_or(url);
-        let bare = bare.trim_end_matches('/');
-        check_address(bare, DEFAULT_HTTP_ADDR).map_err(|why| CliError::usage(format!("--http {given}: {why}")))?;
-        Ok(bare.to_owned())
+    pub(super) fn addresses(&self) -> Result<Vec<String>, CliError> {
+        let parse = |url: &str| {
+            let bare = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://")).unwrap_or(url);
+            let bare = bare.trim_end_matches('/');
+            check_address(bare, DEFAULT_HTTP_ADDR).map_err(|why| CliError::usage(format!("--http {url}: {why}")))?;
+            Ok(bare.to_owned())
+        };
+        self.raw_addresses().split(',').map(str::trim).map(parse).collect()
     }
 
     /// Returns the TLS configuration, or `None` for plaintext.
     pub(super) fn client_tls(&self) -> Result<Option<ClientTls>, CliError> {
         match load_ca(self.tls_ca.clone())? {
-            None if self.raw_address().trim().starts_with("https://") => {
-                Err(CliError::usage(format!("--http {}: {TLS_HINT}", self.raw_address())))
+            None if self.raw_addresses().contains("https://") => {
+                Err(CliError::usage(format!("--http {}: {TLS_HINT}", self.raw_addresses())))
             }
             trust => Ok(trust),
         }

@@ -5,6 +5,7 @@ use sloop_admin_api::connections::NodeConnections;
 
 use crate::command::CommandOutput;
 use crate::format::{age, bytes, table};
+use crate::http::AdminClient;
 
 /// List the clients of one node. HTTP connections are not included.
 #[derive(FromArgs, Debug)]
@@ -15,7 +16,7 @@ pub(super) struct Show {
     pub(super) json: bool,
 }
 
-pub(super) fn render(node: &NodeConnections) -> CommandOutput {
+pub(super) fn render(node: &NodeConnections, api: &AdminClient) -> CommandOutput {
     let mut output = CommandOutput::default();
     let rows = node.connections.iter().cloned().map(|client| {
         [
@@ -28,5 +29,8 @@ pub(super) fn render(node: &NodeConnections) -> CommandOutput {
         ]
     });
     table(&mut output, &["ADDRESS", "PROTOCOL", "TOKEN", "IN FLIGHT", "UNSENT", "IDLE"], rows);
+    if let Some(address) = api.chosen_address() {
+        output.line(&format!("These are the clients of {address}. Choose another node with --http."));
+    }
     output
 }

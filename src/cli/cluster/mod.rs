@@ -85,7 +85,7 @@ impl Command {
                 Subcommand::Scrub(scrub) => scrub.run(api).await,
                 Subcommand::Hotspots(hotspots::Show { json }) => api.show(hotspots::PATH, json, hotspots::render).await,
                 Subcommand::Connections(connections::Show { json }) => {
-                    api.show("/admin/node/connections", json, connections::render).await
+                    api.show("/admin/node/connections", json, |node| connections::render(node, api)).await
                 }
             }
         })

@@ -139,7 +139,7 @@ impl DevCluster {
     }
 
     fn admin_client(&self, node: &LocalNode) -> AdminClient {
-        AdminClient { address: node.addrs.http.to_string(), token: self.token.clone(), trust: None }
+        AdminClient::plaintext(node.addrs.http.to_string(), self.token.clone())
     }
 
     /// Sleeps briefly during startup, and prints `reason` from time to time. Fails if a node has exited.

@@ -1,6 +1,7 @@
 //! Tests of `sloop cluster` and `sloop wait` with a running node, without one, and with invalid arguments.
 
 use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
 use std::process::Stdio;
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -143,4 +144,19 @@ fn invalid_arguments_are_explained() {
     ] {
         run_without_node(arguments).expect_error(2, message);
     }
+}
+
+#[test]
+fn commands_use_the_first_node_that_serves() {
+    let node = NodeBuilder::new().start_with(&["--cores", "1", "--name", "alder"]);
+    // This accepts connections and never responds, like a paused node.
+    let paused = TcpListener::bind("127.0.0.1:0").unwrap();
+    let list = format!("127.0.0.1:1,{}, http://{}", paused.local_addr().unwrap(), node.http);
+    let run = |arguments: &[&str]| sloop(arguments).env("SLOOP_HTTP_ADDR", &list).run();
+    run(&["wait", "--for", "ready"]).ok();
+    assert!(run(&["cluster", "weight", "alder", "2"]).ok().contains("alder gets weight 2"));
+    assert!(run(&["cluster", "connections"]).ok().contains(&format!("the clients of {}", node.http)));
+
+    run(&["cluster", "status", "--http", "127.0.0.1:1,127.0.0.2:1"]).expect_error(5, "all 2 nodes are unreachable");
+    run(&["cluster", "status", "--http", "127.0.0.1:1,node-b"]).expect_error(2, "--http node-b: not of the form");
 }

@@ -50,6 +50,12 @@ pub enum LsmError {
         /// The file.
         path: PathBuf,
     },
+    /// A read keeps failing with `EIO`, although the rest of the disk works.
+    #[error("{path} has a bad sector: check the kernel log, docs/operating/recover.md")]
+    BadSector {
+        /// The tree or the file.
+        path: PathBuf,
+    },
     /// There is a directory among the trees that fjall has not created.
     #[error("{path} does not belong to the store: move it out of the data directory")]
     Stray {
@@ -92,6 +98,7 @@ impl LsmError {
             LsmError::Fjall { cause, .. } => is_disk_full(cause),
             LsmError::NoSpace { .. } | LsmError::CompactionStalled { .. } => true,
             LsmError::Corrupt { .. }
+            | LsmError::BadSector { .. }
             | LsmError::Stray { .. }
             | LsmError::Io { .. }
             | LsmError::Undecodable { .. }
@@ -117,7 +124,7 @@ impl LsmError {
         matches!(self, LsmError::Undecodable { .. })
     }
 
-    /// Returns whether a checksum has failed or a file is truncated.
+    /// Returns whether a checksum has failed, a file is truncated or a sector is known to be bad.
     pub fn is_corruption(&self) -> bool {
         matches!(self.read_failure(), Some(ReadFailure::Corrupt(_)))
     }
@@ -135,7 +142,8 @@ impl LsmError {
                 Some(ReadFailure::Io(path.clone()))
             }
             LsmError::Fjall { cause, path, .. } if is_corruption(cause) => Some(ReadFailure::Corrupt(path.clone())),
-            LsmError::Corrupt { path } => Some(ReadFailure::Corrupt(path.clone())),
+            LsmError::Io { path, cause } if os_error(cause) == Some(Errno::IO) => Some(ReadFailure::Io(path.clone())),
+            LsmError::Corrupt { path } | LsmError::BadSector { path } => Some(ReadFailure::Corrupt(path.clone())),
             _ => None,
         }
     }
@@ -144,7 +152,7 @@ impl LsmError {
 /// Why stored bytes are unreadable, with the path of their tree or file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadFailure {
-    /// A checksum has failed, or a file is truncated.
+    /// A checksum has failed, a file is truncated, or a sector is known to be bad.
     Corrupt(PathBuf),
     /// The disk has returned `EIO`. The data may well be intact, as during an outage of network storage.
     Io(PathBuf),

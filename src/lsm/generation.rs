@@ -15,7 +15,7 @@ use sloop_store::TreeId;
 
 use super::error::error;
 use super::filters::KeyspaceFilters;
-use super::{Lsm, LsmError, Tree, files, internals, manifest, tree_options};
+use super::{BadSectors, Lsm, LsmError, Tree, files, internals, manifest, tree_options};
 
 /// The metadata entry that holds the last generation that was complete.
 const COMPLETE_KEY: &[u8] = b"mcomplete";
@@ -159,11 +159,12 @@ impl Tree {
 /// Fails on an I/O error, if `destination` fails, or if fjall's list of keyspaces is corrupt.
 pub fn move_unopenable_trees<E: From<LsmError>>(
     path: &Path,
+    bad_sectors: &BadSectors,
     mut destination: impl FnMut(&Path, &LsmError) -> Result<PathBuf, E>,
 ) -> Result<bool, E> {
     let mut has_moved = false;
     for dir in manifest::check_store(path)? {
-        match manifest::check_tree(path, &dir).and_then(|()| internals::try_open(&dir)) {
+        match bad_sectors.read(|| manifest::check_tree(path, &dir).and_then(|()| internals::try_open(&dir))) {
             Err(error) if error.is_corruption() => {
                 let to = destination(&dir, &error)?;
                 tracing::error!(%error, moved_to = %to.display(), "cannot open a tree: replacing it with an empty one");

@@ -5,6 +5,7 @@
 
 #![expect(clippy::disallowed_types, reason = "only threads that block on the disk anyway wait for these locks")]
 
+mod bad_sectors;
 mod compaction;
 mod error;
 mod files;
@@ -38,6 +39,7 @@ use sloop_store::dedup::{BlockId, LoadedDedupEntries};
 use sloop_store::{FlushedPositions, PartitionKey, TreeId, TreeMap, keyspace};
 use sloop_wire::ring::{Partition, ShardMap};
 
+pub use self::bad_sectors::BadSectors;
 pub use self::compaction::{Compaction, Rewrite};
 use self::error::error;
 pub use self::error::{LsmError, ReadFailure};
@@ -92,6 +94,7 @@ pub struct Lsm {
     is_rebuild_waiting: Arc<AtomicBool>,
     space: Arc<DiskSpace>,
     activity: Arc<Activity>,
+    bad_sectors: Arc<BadSectors>,
 }
 
 /// The current keyspace of a tree.
@@ -110,6 +113,20 @@ impl Lsm {
     /// Fails if a file is corrupt or unreadable (see [`move_unopenable_trees`]), or if another process has the store
     /// open.
     pub fn open(path: &Path, map: TreeMap, cache_bytes: u64, filter_bytes: u64) -> Result<Lsm, LsmError> {
+        Lsm::open_with(path, map, cache_bytes, filter_bytes, Arc::default())
+    }
+
+    /// Like [`Lsm::open`], but the reads that a node needs to start may find `bad_sectors`.
+    ///
+    /// # Errors
+    /// As for [`Lsm::open`].
+    pub fn open_with(
+        path: &Path,
+        map: TreeMap,
+        cache_bytes: u64,
+        filter_bytes: u64,
+        bad_sectors: Arc<BadSectors>,
+    ) -> Result<Lsm, LsmError> {
         for dir in manifest::check_store(path)? {
             manifest::check_tree(path, &dir)?;
         }
@@ -136,12 +153,13 @@ impl Lsm {
             is_rebuild_waiting: Arc::default(),
             space: Arc::default(),
             activity: Arc::default(),
+            bad_sectors,
         };
         let mut incomplete = Vec::new();
         for tree in lsm.trees() {
             tree.update_filters();
             lsm.filters.set(tree.id, &tree.generation.filters);
-            match tree.read_positions(&mut lsm.positions()).and_then(|()| tree.is_complete()) {
+            match lsm.bad_sectors.read(|| tree.read_positions(&mut lsm.positions()).and_then(|()| tree.is_complete())) {
                 Ok(true) => {}
                 Err(error) if !error.is_corruption() => return Err(error),
                 Ok(false) | Err(_) => incomplete.push(tree.id),
@@ -153,6 +171,11 @@ impl Lsm {
     /// Returns the trees that may lack writes that were flushed to them, as of when the store was opened.
     pub fn incomplete_trees(&self) -> &[TreeId] {
         &self.incomplete
+    }
+
+    /// Returns what decides whether a read error at startup is corruption.
+    pub fn bad_sectors(&self) -> &BadSectors {
+        &self.bad_sectors
     }
 
     /// Returns the assignment of partitions to trees.

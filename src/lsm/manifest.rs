@@ -111,7 +111,8 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, LsmError> {
     if_exists(fs::read(path), path)
 }
 
-fn list(dir: &Path) -> Result<Vec<PathBuf>, LsmError> {
+/// Lists a directory, which may be missing.
+pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>, LsmError> {
     let paths = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
     Ok(if_exists(paths, dir)?.unwrap_or_default())
 }

@@ -68,16 +68,16 @@ impl Tree {
         versions.map_err(|cause| self.undecodable(&key.key, cause))
     }
 
-    /// Runs a read. If it finds corruption, adds this tree to `corrupt` and returns `None`.
+    /// Runs a read. If it finds corruption or a bad sector, adds this tree to `corrupt` and returns `None`.
     ///
     /// # Errors
     /// Returns any other error of the read.
     pub fn unless_corrupt<T>(
         &self,
-        read: impl FnOnce(&Tree) -> Result<T, LsmError>,
+        read: impl Fn(&Tree) -> Result<T, LsmError>,
         corrupt: &mut BTreeSet<TreeId>,
     ) -> Result<Option<T>, LsmError> {
-        match read(self) {
+        match self.lsm.bad_sectors.read(|| read(self)) {
             Err(error) if error.is_corruption() => {
                 corrupt.insert(self.id);
                 Ok(None)

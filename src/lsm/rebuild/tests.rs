@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::tests::{new_lsm, only_tree, open};
-use crate::{FileStatus, Lsm, move_unopenable_trees};
+use crate::{BadSectors, FileStatus, Lsm, move_unopenable_trees};
 
 type Entries = BTreeMap<PartitionKey, VersionSet>;
 
@@ -202,7 +202,8 @@ fn unopenable_tree_is_replaced_and_stays_incomplete() {
     fs::File::options().write(true).open(&table).unwrap().set_len(100).unwrap();
 
     assert!(open().err().unwrap().is_corruption());
-    assert!(move_unopenable_trees(dir.path(), |_, _| Ok::<_, LsmError>(kept.path().join("tree"))).unwrap());
+    let destination = |_: &_, _: &_| Ok::<_, LsmError>(kept.path().join("tree"));
+    assert!(move_unopenable_trees(dir.path(), &BadSectors::default(), destination).unwrap());
     drop(open().unwrap());
     let lsm = open().unwrap();
     assert_eq!(lsm.incomplete_trees(), [TreeId(1)]);

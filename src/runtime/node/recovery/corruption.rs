@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use sloop_lsm::{Lsm, LsmError, Tree, move_unopenable_trees};
+use sloop_lsm::{BadSectors, Lsm, LsmError, Tree, move_unopenable_trees};
 use sloop_replication::causality::AcceptorRecord;
 use sloop_replication::ids::Lsn;
 use sloop_replication::merkle::MerkleTrees;
@@ -19,24 +20,26 @@ use crate::node::config::StartError;
 use crate::node::memory::MemoryBudget;
 
 /// Opens the store. A tree that cannot be opened is replaced with an empty one, if other replicas can restore it.
+/// Without them, nothing unreadable is given up: that cannot be undone, whereas the operator may still rescue the file.
 pub(super) fn open_store(data_dir: &DataDir, memory: &MemoryBudget) -> Result<Lsm, StartError> {
     let path = data_dir.lsm_dir();
-    let open = || Lsm::open(&path, data_dir.tree_map(), memory.block_cache_bytes, memory.filter_bytes);
-    let destination = |tree: &Path, cause: &LsmError| keep_unopenable_tree(data_dir, tree, cause);
+    let layout = cluster_file::read(data_dir.path())?.and_then(|state| state.layout);
+    let is_replicated = layout.is_some_and(|layout| layout.replica_count() > 1);
+    let probe = data_dir.wal_dir().join("probe-sector");
+    let bad_sectors =
+        Arc::new(if is_replicated { BadSectors::tolerate(path.clone(), probe) } else { BadSectors::default() });
+    let MemoryBudget { block_cache_bytes, filter_bytes, .. } = *memory;
+    let open = || Lsm::open_with(&path, data_dir.tree_map(), block_cache_bytes, filter_bytes, Arc::clone(&bad_sectors));
+    let destination = |tree: &Path, cause: &LsmError| -> Result<PathBuf, StartError> {
+        if !is_replicated {
+            return Err(StartError::OnlyCopy { tree: tree.to_owned(), cause: cause.to_string() });
+        }
+        Ok(new_kept_tree_path(data_dir.path())?)
+    };
     match open() {
-        Err(error) if error.is_corruption() && move_unopenable_trees(&path, destination)? => Ok(open()?),
+        Err(error) if error.is_unreadable() && move_unopenable_trees(&path, &bad_sectors, destination)? => Ok(open()?),
         result => Ok(result?),
     }
-}
-
-/// Returns the path to which an unopenable tree moves. Fails if its keys have no other replica: the move cannot be
-/// undone, whereas the operator may still find the original file.
-fn keep_unopenable_tree(data_dir: &DataDir, tree: &Path, cause: &LsmError) -> Result<PathBuf, StartError> {
-    let layout = cluster_file::read(data_dir.path())?.and_then(|state| state.layout);
-    if layout.is_none_or(|layout| layout.replica_count() == 1) {
-        return Err(StartError::OnlyCopy { tree: tree.to_owned(), cause: cause.to_string() });
-    }
-    Ok(new_kept_tree_path(data_dir.path())?)
 }
 
 /// Records that recovery cannot reconstruct these partitions.

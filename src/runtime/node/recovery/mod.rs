@@ -241,8 +241,13 @@ impl WalReplayer<'_> {
                     is_corrupt: error.is_corruption(),
                     is_undecodable: error.is_undecodable(),
                 };
-                let base = |key: &Key| Ok(lsm.get(&PartitionKey::of(ring, key)).map_err(unreadable)?.map(Arc::new));
-                let tree = |partition| lsm.tree_of(partition).merkle_tree(partition).map_err(unreadable);
+                let base = |key: &Key| {
+                    let versions = lsm.bad_sectors().read(|| lsm.get(&PartitionKey::of(ring, key)));
+                    Ok(versions.map_err(unreadable)?.map(Arc::new))
+                };
+                let tree = |partition| {
+                    lsm.bad_sectors().read(|| lsm.tree_of(partition).merkle_tree(partition)).map_err(unreadable)
+                };
                 let failed = |cause| StartError::Recovery { dir: data_dir.path().to_owned(), cause };
                 let config =
                     RecoveryConfig { ring, seed: entropy::random_u64(), min_large_set_bytes: MIN_LARGE_SET_BYTES };

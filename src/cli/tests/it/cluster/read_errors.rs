@@ -1,12 +1,16 @@
-//! Reads of the existing tables fail with `EIO`, as during an outage of shared storage. No byte on disk is damaged.
+//! Reads of the existing tables fail with `EIO`, as during an outage of shared storage or on a bad sector. No byte on
+//! disk is damaged.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use serde_json::json;
+
 use super::test_cluster::TestCluster;
-use crate::harness::{eventually, eventually_within, list_files, sleep};
+use crate::harness::{base64, eventually, eventually_within, list_files, sleep};
 
 /// Returns keys of both kinds.
 fn keys() -> impl Iterator<Item = String> {
@@ -79,6 +83,33 @@ fn passing_errors_on_all_nodes_lose_nothing() {
     cluster.start(2);
     assert_recovers(&cluster);
     assert_eq!(cluster.sum("sloop_store_rebuilds_total"), 0.0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn bad_sector_under_a_logged_sibling_is_repaired_after_a_crash() {
+    let mut cluster = start_cluster();
+    let (linearizable, ordinary): (Vec<_>, Vec<_>) = keys().partition(|key| key.starts_with('='));
+    for key in &ordinary {
+        cluster.node(0).put_json(key, &json!({"valueBase64": base64("second"), "context": "none"})).ok();
+    }
+    cluster.kill(0);
+    let files = list_files(&cluster.data_dir(0).join("lsm/keyspaces"));
+    let is_data =
+        |path: &&PathBuf| path.parent().is_some_and(|dir| dir.ends_with("tables") && !dir.ends_with("0/tables"));
+    // The middle of a single table may hold nothing that recovery reads.
+    for table in files.iter().filter(is_data) {
+        fs::set_permissions(table, Permissions::from_mode(0o4600)).unwrap();
+    }
+    cluster.start(0);
+    cluster.node(0).wait_for_log("treating it as corrupt");
+    eventually("the store is repaired", || cluster.admin(0, &["scrub"]).matches("healthy").count() == 3);
+    for key in &ordinary {
+        eventually("the node has both values", || cluster.node(0).local_versions(key).len() == 2);
+    }
+    for key in &linearizable {
+        assert_eq!(cluster.node(0).values(key), [value(key)], "{key}");
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //!
 //! A replica that rejected such a write would waste the work of the other replicas, leave the client with an unknown
 //! outcome, and end the proposer's ballot. A delay instead shrinks the window of the node that has admitted the write.
+//! That does not apply to a replica whose WAL is behind those of a quorum, which completes the write without it.
 
 use std::collections::VecDeque;
 
@@ -13,6 +14,7 @@ use super::{REQUEST_BYTES, max_start_delay};
 use crate::io::SenderState;
 use crate::limits::MAX_PENDING_WRITE_BYTES;
 use crate::peer::{PeerRequest, peer_request_bytes};
+use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, Requester};
 
 /// A write that is waiting.
@@ -63,9 +65,9 @@ impl WriteStall {
     }
 
     /// Records that the store has no room for a write, and returns whether that write may wait.
-    pub(crate) fn on_store_full(&mut self, now: Instant) -> bool {
-        self.since.get_or_insert(now);
-        !self.is_hung(now) && self.bytes < MAX_PENDING_WRITE_BYTES
+    pub(crate) fn on_store_full(&mut self, state: &ShardState) -> bool {
+        self.since.get_or_insert(state.now.instant);
+        !self.is_hung(state.now.instant) && !state.is_wal_behind() && self.bytes < MAX_PENDING_WRITE_BYTES
     }
 
     pub(crate) fn is_hung(&self, now: Instant) -> bool {

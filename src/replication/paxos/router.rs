@@ -243,6 +243,12 @@ impl Router {
                 Err(ServerError::QuorumNotMet { .. }) => (None, true),
                 Err(ServerError::NoMajority { .. } | ServerError::ShuttingDown) => (None, false),
                 Err(ServerError::DiskFull) => return self.on_disk_full(state, requester),
+                // If this node's disk keeps up, the proposer's is slow rather than the cluster overloaded.
+                Err(ServerError::Overloaded { cause: Some(Refusal::DiskBacklog), .. })
+                    if !state.is_wal_slow() && !state.throttle.is_store_full =>
+                {
+                    (None, false)
+                }
                 Err(
                     error @ (ServerError::WalFailed { .. }
                     | ServerError::Unreadable { .. }
@@ -548,7 +554,8 @@ fn admit(
     }
     // A ballot that cannot win would only disturb the one that can.
     let responds = |node| state.verdict(partition, node).unless_bulk(*is_bulk) < Verdict::Silent;
-    if state.is_wal_hung() || !state.may_propose(partition) || !state.is_majority_where(partition, responds) {
+    let is_too_slow = state.is_wal_hung() || state.gives_way_in(partition);
+    if is_too_slow || !state.may_propose(partition) || !state.is_majority_where(partition, responds) {
         return Err(None);
     }
     // Nor should a ballot begin only to refuse a TTL that another replica can grant.

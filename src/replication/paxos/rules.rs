@@ -11,6 +11,7 @@ use crate::peer::{AcceptorStatus, PullScope};
 use crate::ring::View;
 use crate::state::ShardState;
 use crate::state::continuations::VoterStanding;
+use crate::state::verdict::Verdict;
 
 /// A few nodes: at most the replicas of a partition in two layouts.
 pub(crate) type Nodes = SmallVec<NodeId, 4>;
@@ -56,6 +57,14 @@ impl ShardState {
     /// besides its own. A node that reaches another replica soon does.
     pub(crate) fn may_propose(&self, partition: Partition) -> bool {
         self.is_voting_replica(partition) && (self.quorums.n == 1 || !self.view.clock.is_unconfirmed)
+    }
+
+    /// Whether this node leaves a partition to another proposer, because its WAL is behind and the other replicas can
+    /// form a majority without it.
+    #[inline]
+    pub(crate) fn gives_way_in(&self, partition: Partition) -> bool {
+        let responds = |node| node != self.view.me && self.verdict(partition, node) < Verdict::Unreachable;
+        self.is_wal_behind() && self.is_majority_where(partition, responds)
     }
 
     /// Promises a ballot, which ends a lower one of this shard. Returns the LSN that makes the promise durable. The WAL

@@ -124,24 +124,31 @@ impl QuorumTracker {
                 self.ask(state, next);
             }
         }
+        // Their votes show whether the other replicas could do without this one.
+        while state.is_wal_slow()
+            && self.awaited.contains(&state.view.me)
+            && let Some(node) = self.unasked.pop()
+        {
+            self.ask(state, node);
+        }
         if !is_hedge_timer {
-            let (me, is_hung) = (state.view.me, self.is_own_disk_hung(state));
+            let (me, gives_up) = (state.view.me, self.is_held_up_by_own_disk(state));
             for &node in &self.awaited {
                 state.ping(self.partition, node);
             }
             self.awaited.retain(|node| {
-                !(*node == me && is_hung)
+                !(*node == me && gives_up)
                     && state.verdict(self.partition, *node).unless_bulk(self.is_bulk) < Verdict::Silent
             });
             self.ask_for_quorum(state);
         }
     }
 
-    /// Whether only this node's stalled WAL holds up the quorum, and the other replicas can do without it. If their
-    /// disks are just as slow, giving up would keep every round from finishing.
-    fn is_own_disk_hung(&self, state: &ShardState) -> bool {
+    /// Whether only this node's WAL holds up the quorum, and the other replicas can do without it. If their disks are
+    /// just as slow, giving up would keep every round from finishing.
+    fn is_held_up_by_own_disk(&self, state: &ShardState) -> bool {
         let me = state.view.me;
-        state.is_wal_stalled()
+        (state.is_wal_stalled() || state.gives_way_in(self.partition))
             && state.is_majority_where(self.partition, |node| node == me || self.voted.contains(&node))
             && state.is_majority_where(self.partition, |node| node != me)
     }

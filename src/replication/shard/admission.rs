@@ -53,20 +53,21 @@ impl Shard {
     pub(super) fn continue_waiting_request(&mut self, store: &mut impl LocalStore, budget: &mut usize) -> bool {
         let now = self.state.now.instant;
         if let Some(reply_to) = self.state.stalled_writes.pop_front() {
-            if self.write_stall.on_store_full(now) {
+            if self.write_stall.on_store_full(&self.state) {
                 self.write_stall.push(now, reply_to, Write::Admitted);
             } else {
                 self.reject_stalled(reply_to.requester, &Write::Admitted);
             }
         } else if self.write_stall.is_active()
             && *budget > 0
-            && !store.is_backlogged()
+            && (!store.is_backlogged() || self.state.is_wal_behind())
             && let Some((reply_to, write, may_start)) = self.write_stall.pop(now, budget)
         {
             match write {
                 write if !may_start => self.reject_stalled(reply_to.requester, &write),
                 Write::Client(request) => self.on_request(reply_to, *request, store),
                 Write::Peer(sender, request) => self.on_peer_request(reply_to, sender, request, store),
+                Write::Admitted if store.is_backlogged() => self.reject_stalled(reply_to.requester, &Write::Admitted),
                 Write::Admitted => *budget = budget.saturating_sub(self.resume_admitted(reply_to.requester, store)),
             }
         } else if let Some((id, request, arrival)) = self.admission.next_admitted(now) {
@@ -103,9 +104,11 @@ impl Shard {
         }
     }
 
-    /// Refuses a peer's request. The peer turns to another replica, except that only a hung disk changes the proposer.
+    /// Refuses a peer's request. The peer turns to another replica, except that only a disk that hangs or is behind
+    /// changes the proposer.
     pub(super) fn refuse_peer(&mut self, requester: Requester, request: &PeerRequest, cause: Refusal) {
-        let is_hung = self.write_stall.is_hung(self.state.now.instant) || self.state.is_wal_stalled();
+        let state = &self.state;
+        let is_hung = self.write_stall.is_hung(state.now.instant) || state.is_wal_stalled() || state.is_wal_behind();
         let rejection = if !is_proposal(request) {
             Rejection::Overloaded
         } else if cause == Refusal::DiskBacklog && is_hung {
@@ -118,7 +121,7 @@ impl Shard {
     }
 
     /// Starts a client's request, unless the store or the shard has no room for it. A write that the store rejects for
-    /// another reason goes to another replica.
+    /// another reason, or while its WAL is behind, goes to another replica.
     #[inline]
     pub(super) fn on_request(&mut self, reply_to: ReplyTo, request: Request, store: &mut impl LocalStore) {
         let Shard { state, coordinator, paxos, .. } = self;
@@ -132,7 +135,7 @@ impl Shard {
         }
         if let Some(AdmissionError::Overloaded { .. }) = store_error
             && (key.is_none() || state.is_replica(request.partition(state.ring)))
-            && self.write_stall.on_store_full(state.now.instant)
+            && self.write_stall.on_store_full(state)
         {
             return self.write_stall.push(state.now.instant, reply_to, Write::Client(Box::new(request)));
         }
@@ -146,7 +149,9 @@ impl Shard {
             // Only the store of the proposer matters, which may be another node.
             (Some(key), _) => paxos.router.on_request(state, reply_to, key, request, None),
             (None, None) => coordinator.on_request(state, store, reply_to, request),
-            (None, Some(AdmissionError::Overloaded { .. })) => state.refuse(reply_to.requester, Refusal::DiskBacklog),
+            (None, Some(AdmissionError::Overloaded { .. })) if !state.is_wal_behind() => {
+                state.refuse(reply_to.requester, Refusal::DiskBacklog)
+            }
             (None, Some(error)) => match request.validate() {
                 Ok(()) => coordinator.forward(state, reply_to, request, Some(error.to_server_error(state.core))),
                 Err(invalid) => state.reply(reply_to.requester, Err(invalid)),

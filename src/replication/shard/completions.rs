@@ -226,6 +226,7 @@ impl Shard {
         let Shard { state, coordinator, repair, .. } = self;
         state.lag.record(Resource::DiskWrites, state.now.instant.since(state.keys.progress_at));
         state.keys.progress_at = state.now.instant;
+        state.wal_delay.on_synced(state.now.instant, through);
         state.keys.on_durable(through);
         while let Some(requester) = state.keys.pop_durable_waiter() {
             match state.pending_responses.remove(requester) {

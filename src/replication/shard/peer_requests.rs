@@ -50,7 +50,7 @@ impl Shard {
             && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.may_shrink())
         {
             return match rejection {
-                AdmissionError::Overloaded { .. } if self.write_stall.on_store_full(state.now.instant) => {
+                AdmissionError::Overloaded { .. } if self.write_stall.on_store_full(state) => {
                     self.write_stall.push(state.now.instant, reply_to, Write::Peer(sender, request))
                 }
                 AdmissionError::Overloaded { .. } => {

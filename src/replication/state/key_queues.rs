@@ -547,6 +547,7 @@ impl ShardState {
             self.keys.progress_at = self.now.instant;
         }
         self.keys.last_lsn = self.keys.last_lsn.next();
+        self.wal_delay.on_append(self.now.instant, self.keys.last_lsn);
         self.keys.last_lsn
     }
 }

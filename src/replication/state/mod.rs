@@ -8,6 +8,7 @@ pub(crate) mod actor;
 pub(crate) mod rpc;
 pub(crate) mod verdict;
 mod lag;
+mod wal_delay;
 mod recent_changes;
 mod hint_wait;
 mod hint_polls;
@@ -48,6 +49,7 @@ use self::rpc::offers::Offers;
 use self::rpc::pings::Pings;
 use self::store_reads::StoreReads;
 use self::sweeps::Sweeps;
+use self::wal_delay::WalDelay;
 use self::watches::Watches;
 use crate::ballots::Ballots;
 use crate::ballots::acceptor_status::AcceptorStatuses;
@@ -110,6 +112,7 @@ pub(crate) struct ShardState {
     pub(crate) needed_voters: BTreeSet<PeerCore>,
     pub(crate) peers: PeerTracker,
     pub(crate) lag: LagMeter,
+    pub(crate) wal_delay: WalDelay,
     pub(crate) sync_proofs: SyncProofs,
     pub(crate) sloppy_writes: SloppyWrites,
     pub(crate) recent_changes: RecentChanges,
@@ -195,6 +198,7 @@ impl ShardState {
             needed_voters: BTreeSet::new(),
             peers: if config.avoids_slow_nodes { PeerTracker::default() } else { PeerTracker::ignoring_delays() },
             lag: LagMeter::default(),
+            wal_delay: WalDelay::default(),
             sync_proofs: SyncProofs::default(),
             sloppy_writes: SloppyWrites::default(),
             recent_changes: RecentChanges::default(),

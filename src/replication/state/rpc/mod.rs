@@ -296,9 +296,27 @@ impl ShardState {
             Err(RpcError::NotAccepted) => {}
         }
         if let Ok(response) = response {
+            self.time_peer_write(&request, response);
             self.learn_from_rejection(&request, response);
         }
         Some(request)
+    }
+
+    /// Records how long a peer took to store a record that this shard has logged too.
+    #[inline]
+    fn time_peer_write(&mut self, request: &PendingRpc, response: &PeerResponse) {
+        if !matches!(request.purpose, RpcPurpose::Vote(..) | RpcPurpose::Coordinator(_, RequestRpc::Replicate { .. })) {
+            return;
+        }
+        let is_stored = match response {
+            PeerResponse::Stored => true,
+            // Only the first prepare of a ballot is logged.
+            PeerResponse::Promise { .. } if !self.is_acceptor_durable(request.partition) => true,
+            PeerResponse::Rejected(Rejection::Timeout | Rejection::Overloaded) => false,
+            _ => return,
+        };
+        let latency = is_stored.then(|| self.now.instant.since(request.due_at));
+        self.wal_delay.on_peer_write(request.to, request.sent_at, latency);
     }
 
     /// Catches up with the layout or GC round for which a peer has rejected an RPC.

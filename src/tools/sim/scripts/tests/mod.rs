@@ -20,6 +20,7 @@ mod regions;
 mod register_collection;
 mod repair;
 mod requests;
+mod slow_disks;
 mod snapshots;
 mod staleness;
 mod tombstones;

@@ -123,7 +123,7 @@ fn experiment_can_use_existing_cluster() {
     fs::write(dir.path().join("mine.toml"), experiment).unwrap();
     lab(dir.path(), &["run", "mine.toml", "--addr", &node.addr.to_string()]).ok();
     let summary = fs::read_to_string(result(dir.path()).join("summary.csv")).unwrap();
-    assert!(summary.starts_with("operation,operations,throughput,capacity,p50"), "{summary}");
+    assert!(summary.starts_with("operation,operations,throughput,capacity,goodput,p50"), "{summary}");
 }
 
 #[test]

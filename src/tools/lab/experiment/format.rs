@@ -416,6 +416,8 @@ names! {
         Throughput = "throughput", "operations per second";
         /// The closed-loop throughput, which is measured first if the rate is a percentage.
         Capacity = "capacity", "operations per second";
+        /// The throughput in percent of the capacity.
+        Goodput = "goodput", "successful operations, % of the capacity";
         P50 = "p50", "p50, ms";
         P95 = "p95", "p95, ms";
         P99 = "p99", "p99, ms";

@@ -164,6 +164,7 @@ impl<'a> SampleSet<'a> {
             }
             Measure::Throughput => None,
             Measure::Capacity => self.group.capacity,
+            Measure::Goodput => Some(100.0 * self.measure(Measure::Throughput)? / self.group.capacity?.max(1.0)),
             Measure::P50 => quantile(0.5),
             Measure::P95 => quantile(0.95),
             Measure::P99 => quantile(0.99),

@@ -12,10 +12,11 @@ use crate::experiment::{Dimension, Filter, Measure};
 use crate::runner::ExperimentResult;
 
 /// The measures in a summary.
-const MEASURES: [Measure; 12] = [
+const MEASURES: [Measure; 13] = [
     Measure::Operations,
     Measure::Throughput,
     Measure::Capacity,
+    Measure::Goodput,
     Measure::P50,
     Measure::P95,
     Measure::P99,

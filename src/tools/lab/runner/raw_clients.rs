@@ -77,8 +77,13 @@ impl CaseRun<'_, '_> {
                 _ => None,
             };
             let mut config = LoadConfig { samples, rate, ..self.load_config(i)? };
-            if matches!(self.case.clients[i].rate, Some(Rate::Percent(percent)) if percent > 100.0) {
+            if let Some(Rate::Percent(percent)) = self.case.clients[i].rate
+                && percent > 100.0
+            {
                 config.pipeline = OVERLOAD_PIPELINE;
+                // The generator then makes as many system calls as at the capacity. More would take CPU time from the
+                // nodes, which share its machine.
+                config.burst = (percent / 100.0).ceil() as u16;
             }
             loads.push((i, self.start_load(i, &config, workload.generators(self.experiment.run.seed, 1))?));
         }

@@ -58,6 +58,8 @@ pub struct LoadConfig {
     pub limit: Limit,
     /// Target throughput of all threads together, in operations per second, or `None` for a closed loop.
     pub rate: Option<f64>,
+    /// In an open loop, this many operations are due at once, and go to the same client. At least 1.
+    pub burst: u16,
     /// The timeout of each operation, measured from when it was due. An operation that has spent half of this time
     /// waiting for a connection fails without being sent.
     pub deadline: Option<Duration>,
@@ -77,6 +79,7 @@ impl LoadConfig {
             warmup: Duration::ZERO,
             limit,
             rate: None,
+            burst: 1,
             deadline: None,
             samples: 0,
         }
@@ -167,7 +170,7 @@ pub fn start<C: Codec>(
             connected?;
             let now = now();
             let mode = match config.rate {
-                Some(rate) => LoopMode::Open(Schedule::new(now, rate, thread, threads)),
+                Some(rate) => LoopMode::Open(Schedule::new(now, rate, config.burst, thread, threads)),
                 None => LoopMode::Closed,
             };
             worker.scheduler.start(mode, now, &config, config.limit.per_thread(thread as u64, threads as u64));

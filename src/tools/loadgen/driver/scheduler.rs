@@ -41,6 +41,8 @@ pub(super) struct Schedule {
     interval_ns: f64,
     /// Nanoseconds from `start` to the first operation.
     offset_ns: f64,
+    /// See [`LoadConfig::burst`].
+    burst: u64,
     /// Number of operations issued so far.
     issued: u64,
 }
@@ -48,14 +50,21 @@ pub(super) struct Schedule {
 impl Schedule {
     /// Creates the schedule of one thread. The threads are interleaved, and together start `rate` operations per
     /// second.
-    pub(super) fn new(start: Instant, rate: f64, thread: usize, threads: usize) -> Schedule {
+    pub(super) fn new(start: Instant, rate: f64, burst: u16, thread: usize, threads: usize) -> Schedule {
         let interval = 1e9 / rate;
-        Schedule { start, interval_ns: interval * threads as f64, offset_ns: interval * thread as f64, issued: 0 }
+        Schedule {
+            start,
+            interval_ns: interval * threads as f64,
+            offset_ns: interval * thread as f64,
+            burst: burst.into(),
+            issued: 0,
+        }
     }
 
     /// Returns when the next operation is due.
     fn due(&self) -> Instant {
-        self.start + Duration::from_nanos((self.offset_ns + self.issued as f64 * self.interval_ns) as u64)
+        let first_of_burst = self.issued - self.issued % self.burst;
+        self.start + Duration::from_nanos((self.offset_ns + first_of_burst as f64 * self.interval_ns) as u64)
     }
 
     /// Returns the number of operations that are due before `end` but have not been issued.
@@ -174,6 +183,11 @@ impl Scheduler {
         }
     }
 
+    /// Returns whether the next operation belongs to the same burst as the last.
+    pub(super) fn is_in_burst(&self) -> bool {
+        matches!(&self.mode, LoopMode::Open(schedule) if !schedule.issued.is_multiple_of(schedule.burst))
+    }
+
     pub(super) fn is_open_loop(&self) -> bool {
         matches!(self.mode, LoopMode::Open(_))
     }
@@ -281,7 +295,7 @@ mod tests {
     #[test]
     fn threads_interleave_at_a_constant_rate() {
         let start = crate::now();
-        let mut schedules = [0, 1].map(|thread| Schedule::new(start, 1_000.0, thread, 2));
+        let mut schedules = [0, 1].map(|thread| Schedule::new(start, 1_000.0, 1, thread, 2));
         for round in 0..10 {
             for (thread, schedule) in schedules.iter_mut().enumerate() {
                 assert_eq!(schedule.due(), start + Duration::from_millis(2 * round + thread as u64));
@@ -291,5 +305,13 @@ mod tests {
         let end = start + Duration::from_millis(30);
         assert_eq!(schedules.map(|schedule| schedule.remaining_before(end)), [5, 5]);
         assert_eq!(schedules[0].remaining_before(start), 0);
+    }
+
+    #[test]
+    fn bursts_keep_the_rate() {
+        let start = crate::now();
+        let schedule = Schedule::new(start, 1_000.0, 3, 0, 1);
+        let due_ms = [0, 1, 2, 3, 5, 6].map(|issued| (Schedule { issued, ..schedule }.due() - start).as_millis());
+        assert_eq!(due_ms, [0, 0, 0, 3, 3, 6]);
     }
 }

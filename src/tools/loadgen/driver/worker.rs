@@ -143,7 +143,9 @@ impl<C: Codec> Worker<C> {
         while full < self.clients.len() && self.scheduler.due().is_some_and(|due| due <= now) {
             let started = self.clients[self.next_client].start_one_operation(now, &mut self.scheduler);
             full = if started { 0 } else { full + 1 };
-            self.next_client = (self.next_client + 1) % self.clients.len();
+            if !started || !self.scheduler.is_in_burst() {
+                self.next_client = (self.next_client + 1) % self.clients.len();
+            }
         }
         if due <= now {
             for client in &mut self.clients {

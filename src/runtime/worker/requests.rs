@@ -286,7 +286,14 @@ impl Worker {
             self.parts.driver.record_reply(id, &outcome, latency);
         }
         match origin {
-            Origin::Binary(connection, tag) => self.send(&connection, tag, &ClientResponse::Single(outcome)),
+            Origin::Binary(connection, tag) => {
+                if let Err(ServerError::Overloaded { cause: Some(Refusal::Queue | Refusal::RequestMemory), .. }) =
+                    outcome
+                {
+                    connection.on_shed();
+                }
+                self.send(&connection, tag, &ClientResponse::Single(outcome));
+            }
             Origin::Redis(connection, position) => self.send_to_redis(&connection, position, outcome),
             Origin::Batch(batch_key, index) => self.complete_batch_item(batch_key, index, outcome),
             Origin::Worker(from, id) => {

@@ -133,6 +133,8 @@ pub struct Connection {
     client_status: RefCell<ClientStatus>,
     /// Whether reading is paused until memory is available (backpressure).
     is_paused: Cell<bool>,
+    /// Number of ticks for which the socket is read only at ticks, because a request has been shed.
+    shedding_ticks: Cell<u8>,
     is_scheduled: Cell<bool>,
     ready_queue: Rc<ReadyQueue<Connection>>,
     /// When the timeout of an incomplete frame started, and how many of its bytes had arrived by then.
@@ -199,6 +201,7 @@ impl Connection {
             is_draining: Cell::new(false),
             client_status: RefCell::default(),
             is_paused: Cell::new(false),
+            shedding_ticks: Cell::new(0),
             is_scheduled: Cell::new(false),
             ready_queue,
             partial_frame_since: Cell::new(None),
@@ -261,7 +264,26 @@ impl Connection {
         if hung_up {
             self.client_status.borrow_mut().on_hang_up();
         }
-        if !self.is_paused.get() {
+        if !self.is_paused.get() && (hung_up || self.shedding_ticks.get() == 0) {
+            self.schedule();
+        }
+    }
+
+    /// Records that a request was refused for lack of capacity. Until that stops, the socket is read once per tick.
+    /// Most of the cost of a refusal is in the system calls, which are then shared by all requests of a tick. Those
+    /// that are not refused would have waited in a queue anyway.
+    #[inline]
+    pub fn on_shed(&self) {
+        // A tick sheds the requests that have waited too long just before it reaches the connections.
+        self.shedding_ticks.set(2);
+    }
+
+    /// Resumes the connection, and schedules the read that shedding has put off. The next tick of a worker that is not
+    /// busy is too far away to wait for.
+    pub fn on_tick(self: &Rc<Self>, is_busy: bool) {
+        self.resume();
+        if let ticks @ 1.. = self.shedding_ticks.get() {
+            self.shedding_ticks.set(if is_busy { ticks - 1 } else { 0 });
             self.schedule();
         }
     }

@@ -143,6 +143,26 @@ fn expected_responses_count_against_read_quota() {
 }
 
 #[test]
+fn connection_is_read_once_per_tick_while_its_requests_are_shed() {
+    let mut node = TestWorker::with_request_memory(REQUEST_MEMORY);
+    let mut client = node.client();
+    // No fetch completes, so the gets fill the memory for requests.
+    client.send((1..=100).map(|id| (id, get())));
+    wait_for_requests(&node);
+    assert_eq!(node.run_once().requests, 100);
+
+    for is_shedding in [true, true, false] {
+        client.send(pings(101..=101));
+        wait_for_requests(&node);
+        assert_eq!(node.run_once().requests, usize::from(!is_shedding));
+        for connection in node.connections.iter() {
+            connection.on_tick(true);
+        }
+        assert_eq!(node.run_once().requests, usize::from(is_shedding));
+    }
+}
+
+#[test]
 fn tenants_alternate_regardless_of_connection_count() {
     let mut node = TestWorker::with_request_memory(REQUEST_MEMORY);
     let grants = ["greedy", "modest"].map(|name| grant(name, "read,write,admin", &[]));

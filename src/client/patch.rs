@@ -37,7 +37,8 @@ impl Patch {
     }
 
     /// Adds to a counter, which starts at 0 and must not overflow. An acknowledged add counts exactly once, and one
-    /// with an unknown outcome at most once.
+    /// with an unknown outcome at most once. On an ordinary key, it fails if the name is that of a field and of no
+    /// counter.
     pub fn add(self, name: impl AsRef<str>, amount: i64) -> Patch {
         self.with(name.as_ref(), Ok(FieldChange::Add(amount)))
     }

@@ -41,6 +41,7 @@ pub fn put_error(out: &mut BytesMut, error: &ServerError) {
         ServerError::Malformed { reason: text }
         | ServerError::Forbidden { reason: text }
         | ServerError::WrongKeyKind { reason: text }
+        | ServerError::NotACounter { reason: text }
         | ServerError::InvalidCursor { reason: text }
         | ServerError::ChangesDisabled { reason: text }
         | ServerError::Unreadable { reason: text }
@@ -89,6 +90,7 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
             (32, kind, 0)
         }
         ServerError::EditRejected(error) => (33, error as u64, 0),
+        ServerError::NotACounter { .. } => (33, 6, 0),
         ServerError::WrongKeyKind { .. } => (34, 0, 0),
         ServerError::OperationAhead { number, now } => (35, number, now),
         ServerError::LeaseFromFuture { ahead_seconds, remaining_seconds } => (36, ahead_seconds, remaining_seconds),
@@ -165,6 +167,7 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         33 if first == 3 => EditError::FieldNotAnInteger.into(),
         33 if first == 4 => EditError::TooManyFields.into(),
         33 if first == 5 => EditError::TooLarge.into(),
+        33 if first == 6 => ServerError::NotACounter { reason: text },
         34 => ServerError::WrongKeyKind { reason: text },
         35 => ServerError::OperationAhead { number: first, now: second },
         36 => ServerError::LeaseFromFuture { ahead_seconds: first, remaining_seconds: second },

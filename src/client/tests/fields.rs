@@ -8,13 +8,13 @@ async fn patch_changes_only_what_it_names() {
     let (_node, client) = start_node().await;
     client.put("k", "plain").await.unwrap();
     let first = Patch::new().set("a", "1").set("b", "2").add("n", i64::MAX);
-    let second = Patch::new().remove("b").add("a", -3).add("n", -1);
+    let second = Patch::new().remove("b").add("m", -3).add("n", -1);
     let results = client.patch_many([("k", first), ("k", Patch::new()), ("k", second)]).await;
     assert_eq!(Vec::from_iter(results.iter().map(Result::is_ok)), [true, false, true]);
     let entry = client.get("k").await.unwrap();
     assert_eq!(entry.value().unwrap().unwrap(), "plain");
     assert_eq!(entry.fields(), [("a", &"1".into())].into());
-    assert_eq!(entry.counters(), [("a", -3), ("n", i64::MAX - 1)].into());
+    assert_eq!(entry.counters(), [("m", -3), ("n", i64::MAX - 1)].into());
 
     let written = client.patch("k", Patch::new().set("c", "3")).await.unwrap();
     client.delete("k").context(&entry).await.unwrap();
@@ -24,6 +24,17 @@ async fn patch_changes_only_what_it_names() {
     assert!(client.get("k").await.unwrap().is_absent());
     let versions = client.local_versions("k").await.unwrap().versions;
     assert_eq!(versions.len(), 1, "only the receipt of the patch is left");
+}
+
+#[tokio::test]
+async fn add_to_a_field_names_it_and_writes_nothing() {
+    let (_node, client) = start_node().await;
+    client.patch("k", Patch::new().set("views", "41")).await.unwrap();
+    let error = client.patch("k", Patch::new().set("a", "1").add("views", 1)).await.unwrap_err();
+    assert!(matches!(error, Error::Server(ServerError::NotACounter { .. })) && !error.may_have_written());
+    assert!(error.to_string().contains("\"views\" is a field"), "{error}");
+    let entry = client.get("k").await.unwrap();
+    assert_eq!((entry.fields(), entry.counters()), ([("views", &"41".into())].into(), [].into()));
 }
 
 #[tokio::test]

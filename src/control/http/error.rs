@@ -183,6 +183,7 @@ fn status(error: &ServerError) -> StatusCode {
         | ServerError::NotFinalized { .. }
         | ServerError::ChangesDisabled { .. }
         | ServerError::LeaseFromFuture { .. }
+        | ServerError::NotACounter { .. }
         | ServerError::EditRejected(_) => StatusCode::CONFLICT,
         ServerError::CursorExpired => StatusCode::GONE,
         ServerError::PreconditionFailed { .. } => StatusCode::PRECONDITION_FAILED,

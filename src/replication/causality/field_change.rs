@@ -9,6 +9,7 @@ use sloop_wire::message::{EditError, FieldChange, ServerError, VersionLimit};
 use sloop_wire::types::{ActorId, Dot, Value, WallTime};
 
 use super::key_ttl::Expiries;
+use super::old_counters::OldCount;
 use super::sums::Count;
 use super::{Kind, Removals, Sum, Version, old_counters};
 
@@ -42,16 +43,26 @@ pub(super) struct Target<'a> {
     written_at: WallTime,
     /// Number of versions that stay because they are later.
     later_versions: usize,
+    /// Whether an add has found a field with its name.
+    has_field: bool,
     count: Count,
     /// The count of the old counter, if there is one.
-    pub(super) old_count: Option<i64>,
+    pub(super) old_count: Option<OldCount>,
     /// The sum of the coordinator's actor, which an add extends.
     own_sum: Option<Sum>,
 }
 
 impl<'a> Target<'a> {
     pub(super) fn new(change: &'a FieldChange, written_at: WallTime) -> Target<'a> {
-        Target { change, written_at, later_versions: 0, count: Count::default(), old_count: None, own_sum: None }
+        Target {
+            change,
+            written_at,
+            later_versions: 0,
+            has_field: false,
+            count: Count::default(),
+            old_count: None,
+            own_sum: None,
+        }
     }
 
     /// Takes note of a live field, sum or base with the name of the change.
@@ -64,6 +75,10 @@ impl<'a> Target<'a> {
             (FieldChange::Set(_), Kind::Field(_)) => Fate::Replaced,
             (FieldChange::Set(_), _) => Fate::Kept,
             (FieldChange::Remove, _) => Fate::Removed,
+            (FieldChange::Add(_), Kind::Field(_)) => {
+                self.has_field = true;
+                Fate::Kept
+            }
             (FieldChange::Add(_), kind) => {
                 self.count.add(version, &cx.removals);
                 match kind {
@@ -110,14 +125,18 @@ impl<'a> Target<'a> {
             }
             FieldChange::Set(ref value) => (Kind::Field(Arc::clone(name)), value.clone()),
             FieldChange::Add(amount) => {
-                (Kind::Sum(Arc::clone(name), Box::new(self.add(dot, amount)?)), Value::default())
+                (Kind::Sum(Arc::clone(name), Box::new(self.add(name, dot, amount)?)), Value::default())
             }
         };
         Ok(Some(Version { dot, ..Version::draft(kind, Some(value), self.written_at) }))
     }
 
-    fn add(&self, dot: Dot, amount: i64) -> Result<Sum, ServerError> {
-        if !self.count.has_room_for(self.old_count.unwrap_or(0), amount) {
+    fn add(&self, name: &str, dot: Dot, amount: i64) -> Result<Sum, ServerError> {
+        // A counter would start at 0 next to the field, although the client means to count on from its value.
+        if self.has_field && self.count.is_empty() && !self.old_count.is_some_and(|old| old.is_visible) {
+            return Err(ServerError::not_a_counter(name));
+        }
+        if !self.count.has_room_for(self.old_count.map_or(0, |old| old.count), amount) {
             return Err(EditError::Overflow.into());
         }
         let sum = self.own_sum.unwrap_or(Sum { start: dot.counter, started_at: self.written_at, total: 0 });

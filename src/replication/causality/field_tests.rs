@@ -571,6 +571,49 @@ fn add_is_rejected_if_it_overflows_and_concurrent_adds_saturate() {
 }
 
 #[test]
+fn add_to_a_field_is_rejected_unless_a_get_shows_a_counter_of_its_name() {
+    let rejected = Err(ServerError::not_a_counter("n"));
+    let counters: [fn(&mut Replica); 3] = [
+        |replica| replica.patch(10, "n+100"),
+        |replica| replica.restore(10, "n=text n#100", replica.context()).unwrap(),
+        |replica| replica.merge_encoded(OLD_COUNT),
+    ];
+    for create_counter in counters {
+        let [mut a] = replicas();
+        create_counter(&mut a);
+        a.patch(20, "n=41");
+        a.patch(21, "n+1");
+        assert_eq!(a.get(22), "n=101 n=41");
+        a.patch(23, "-n");
+        a.patch(24, "n=41");
+        assert_eq!(a.try_patch(25, "m+1 n+1 x=1", |_| {}), rejected);
+        a.patch(26, "-n");
+        a.patch(27, "n+42");
+        assert_eq!(a.get(28), "n=42");
+    }
+}
+
+#[test]
+fn only_live_fields_and_counters_decide_whether_an_add_is_rejected() {
+    let [mut a, mut b] = replicas();
+    a.patch(10, "n=41 until:50");
+    a.patch(50, "n+1");
+    assert_eq!(a.get(50), "n=1");
+    b.restore(10, "n=41 n#7@50", b.context()).unwrap();
+    assert_eq!(b.try_patch(50, "n+1", |_| {}), Err(ServerError::not_a_counter("n")));
+}
+
+#[test]
+fn add_that_is_concurrent_with_a_set_leaves_a_key_that_takes_further_adds() {
+    let [mut a, mut b] = replicas();
+    a.patch(10, "n=41");
+    b.patch(10, "n+1");
+    sync(&mut a, &mut b);
+    a.patch(20, "n+1");
+    assert_eq!(a.get(20), "n=2 n=41");
+}
+
+#[test]
 fn sums_may_exceed_the_range_of_the_count() {
     let [mut a, mut b] = replicas();
     for time in 0..5 {

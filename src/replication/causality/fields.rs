@@ -79,8 +79,8 @@ impl VersionSet {
     /// Applies a patch. Its versions get consecutive dots from `first`.
     ///
     /// # Errors
-    /// [`VersionLimit`] if the patch would grow the key beyond a limit, and [`ServerError::EditRejected`] if it would
-    /// take a count out of range. One that only removes never fails.
+    /// [`VersionLimit`] if the patch would grow the key beyond a limit, [`ServerError::EditRejected`] if it would take
+    /// a count out of range, and [`ServerError::NotACounter`] if it adds to a field. One that only removes never fails.
     ///
     /// # Panics
     /// If the history already covers the dots.

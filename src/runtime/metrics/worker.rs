@@ -383,6 +383,7 @@ fn outcome_label(outcome: &Outcome) -> usize {
             | ServerError::QuorumImpossible { .. }
             | ServerError::PreconditionFailed { .. }
             | ServerError::EditRejected(_)
+            | ServerError::NotACounter { .. }
             | ServerError::ResultLost
             | ServerError::ReplyTooLarge { .. }
             | ServerError::Unauthorized

@@ -512,6 +512,10 @@ fn random_changes(value: u64, adds: &mut u32, rng: &mut SimRng) -> Vec<(Arc<str>
     if rng.per_mille(100) {
         let (counter, _) = sloop_checker::Patch::nth_add(adds.saturating_sub(rng.pick(&[1, 1, 1, 40])));
         changes.push((counter.into(), FieldChange::Remove));
+    } else if rng.per_mille(30) {
+        // Adds fail if this field gets ahead of the counter with its name.
+        let (counter, _) = sloop_checker::Patch::nth_add(*adds);
+        changes.push((counter.into(), FieldChange::Set(Value::new(value.to_string()).expect("a small value"))));
     } else if changes.is_empty() || rng.per_mille(600) {
         let (counter, amount) = sloop_checker::Patch::nth_add(*adds);
         *adds += 1;

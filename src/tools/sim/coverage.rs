@@ -102,6 +102,7 @@ points! {
     Failure {
         ContextRejected "context rejected",
         OperationReused "operation id reused",
+        AddToField "add to a field rejected",
         QuorumImpossible "quorum impossible",
         QuorumNotMet "quorum not met",
         PreconditionFailed "precondition failed",
@@ -346,6 +347,7 @@ impl Coverage {
             Ok(Reply::Edit(_)) => CoveragePoint::EditDeclined,
             Ok(_) => CoveragePoint::Written,
             Err(ServerError::Context(_)) => CoveragePoint::ContextRejected,
+            Err(ServerError::NotACounter { .. }) => CoveragePoint::AddToField,
             Err(ServerError::OperationReused) => CoveragePoint::OperationReused,
             Err(ServerError::QuorumImpossible { .. }) => CoveragePoint::QuorumImpossible,
             Err(ServerError::QuorumNotMet { .. }) => CoveragePoint::QuorumNotMet,

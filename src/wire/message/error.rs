@@ -60,6 +60,9 @@ pub enum ServerError {
     /// An edit cannot be applied to the key's current value. Nothing was written.
     #[error(transparent)]
     EditRejected(#[from] EditError),
+    /// A patch adds to a name under which an ordinary key has a field, but no counter. Nothing was written.
+    #[error("{reason}")]
+    NotACounter { reason: String },
     /// An earlier attempt has applied the edit, but its sum or the value that it replaced is no longer stored.
     #[error("an earlier attempt has applied this edit, but its result is no longer known: read the key")]
     ResultLost,
@@ -168,6 +171,15 @@ impl ServerError {
             cause: cause.into(),
             retry_after_ms: u32::try_from(RETRY_AFTER.as_millis()).expect("the backoff fits into a u32"),
         }
+    }
+
+    /// Returns [`ServerError::NotACounter`] for the field with this name.
+    pub fn not_a_counter(name: &str) -> ServerError {
+        let reason = format!(
+            "{name:?} is a field, and an add changes only a counter: to make it one, remove the field and then add its \
+             value, or else add to another name"
+        );
+        ServerError::NotACounter { reason }
     }
 
     /// Whether this node wrote nothing, but another node may accept the same write.

@@ -196,8 +196,8 @@ async fn closed_pipe_is_not_an_error() {
 async fn load_restores_fields_and_exact_counts() {
     let shell = Shell::start().await;
     let patch = async |words| shell.patch(words).await;
-    patch("k --set a=x=y --add n=5 --ttl 1h").await;
-    patch("k --set n=text --add a=-1").await;
+    patch("k --add a=-1 --add n=5 --ttl 1h").await;
+    patch("k --set a=x=y --set n=text").await;
     let shown = shell.get(&["k"]).await.unwrap();
     assert_eq!(shown.output.0, b"a=x=y\na=-1\nn=text\nn=5\n");
     assert_eq!(shown.notes, ["counters: a=-1, n=5"]);

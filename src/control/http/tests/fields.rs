@@ -9,6 +9,8 @@ async fn fields_are_plain_json_and_a_repeated_add_counts_once() {
     for body in [first, r#"{"set": null, "add": {"n": 5}}"#, first] {
         assert_eq!(server.send(Method::PATCH, "/kv/k", &[], body).await.status, StatusCode::OK);
     }
+    let rejected = server.send(Method::PATCH, "/kv/k", &[], r#"{"add": {"n": 1, "city": 1}}"#).await;
+    rejected.assert_error(StatusCode::CONFLICT, "is a field");
     let found = server.get("/kv/k").await.json();
     let parts = json!([found["fields"], found["fieldsBase64"], found["counters"]]);
     assert_eq!(parts, json!([{"city": "Tromsø"}, {"raw": "/w=="}, {"n": 7}]));

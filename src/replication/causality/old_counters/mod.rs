@@ -23,9 +23,17 @@ pub(super) struct Patched {
     /// The versions that remain, and the [drafts](Version::draft) that take the place of the others.
     pub(super) versions: Vec<Version>,
     /// The count of each one that the patch adds to, even if it has been removed.
-    pub(super) counts: BTreeMap<Arc<str>, i64>,
+    pub(super) counts: BTreeMap<Arc<str>, OldCount>,
     /// Whether a remove has kept a version that is later than the patch.
     pub(super) keeps_later: bool,
+}
+
+/// What an add needs to know about an old counter.
+#[derive(Clone, Copy)]
+pub(super) struct OldCount {
+    pub(super) count: i64,
+    /// Whether a get shows the counter.
+    pub(super) is_visible: bool,
 }
 
 /// Applies the removes of a patch, and the key's expiry at `expired_at`, to the old counters among `versions`.
@@ -55,7 +63,8 @@ pub(super) fn patch(
     }
     for versions in counters(&patched.versions).chunk_by(is_same_counter) {
         if let (Some(name), Some(FieldChange::Add(_))) = (versions[0].name(), change_of(versions[0])) {
-            patched.counts.insert(Arc::clone(name), merge(versions).count());
+            let count = OldCount { count: merge(versions).count(), is_visible: is_visible(versions) };
+            patched.counts.insert(Arc::clone(name), count);
         }
     }
     patched.versions.extend(reset_all(&removed, written_at, written_at)?);

@@ -516,6 +516,7 @@ fn errors() -> Vec<Sample> {
         ("wal-failed", ServerError::WalFailed { core: CoreId(1) }),
         ("unreadable", ServerError::Unreadable { reason: "checksum of 0001.sst".to_owned() }),
         ("edit-rejected", EditError::Overflow.into()),
+        ("not-a-counter", ServerError::NotACounter { reason: "\"n\" is a field".to_owned() }),
         ("result-lost", ServerError::ResultLost),
         ("invalid-cursor", ServerError::InvalidCursor { reason: "the cursor is malformed".to_owned() }),
         ("changes-disabled", ServerError::ChangesDisabled { reason: "set `change_retention`".to_owned() }),

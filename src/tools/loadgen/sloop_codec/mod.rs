@@ -288,7 +288,7 @@ fn request_error(error: &ServerError) -> RequestError {
         ServerError::NoMajority { .. } => "no majority",
         ServerError::ClocksDisagree => "clocks disagree",
         ServerError::LeaseFromFuture { .. } => "lease from the future",
-        ServerError::EditRejected(_) => "edit rejected",
+        ServerError::EditRejected(_) | ServerError::NotACounter { .. } => "edit rejected",
         ServerError::NotFinalized { .. } => "upgrade not finalized",
         ServerError::InvalidCursor { .. } | ServerError::CursorExpired | ServerError::ChangesDisabled { .. } => {
             "change feed"

@@ -1,11 +1,11 @@
 //! The end of a field's life: no node has a sum without the floors of the removes that it has seen, and a patch removes
-//! what has expired.
+//! what has expired. Also, no add starts a counter next to a field with its name.
 //!
 //! A history shows the first only if a read meets that state, and cannot tell whether a coordinator knew the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sloop_replication::causality::{Context, CounterFloor, KeyTtl, Removals, Version, VersionSet};
+use sloop_replication::causality::{Context, CounterFloor, KeyTtl, Kind, Removals, Version, VersionSet};
 use sloop_replication::ids::Lsn;
 use sloop_replication::io::{Append, Mutation};
 use sloop_wire::message::{ReadResult, Reply};
@@ -50,6 +50,7 @@ impl Invariant for Fields {
                 let Some(before) = model.nodes[node].data.get(key) else { return Ok(()) };
                 self.record_removed(key, before, merged);
                 check_survivors(node, key, before, merged)?;
+                check_new_counters(node, key, before, merged)?;
                 if knows_time {
                     check_expired(node, key, before, merged)?;
                 }
@@ -140,6 +141,19 @@ fn check_survivors(node: NodeIndex, key: &Key, before: &VersionSet, after: &Vers
         let expiries = [before, after].map(|versions| expiry_with_key(versions, version));
         if version.logical_time >> 32 <= generation && matches!(expiries, [Some(_), None]) {
             return fail_on_key(key, format!("a write on n{node} takes the TTL from {version:?}"));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a patch starts no counter with the name of a field that it keeps.
+fn check_new_counters(node: NodeIndex, key: &Key, before: &VersionSet, after: &VersionSet) -> CheckResult {
+    for version in created(before, after) {
+        let Kind::Sum(name, _) = version.kind() else { continue };
+        let has_field = after.with_values().any(|(other, _)| matches!(other.kind(), Kind::Field(it) if it == name));
+        let had_counter = before.with_values().any(|(other, _)| matches!(other.kind(), Kind::Sum(it, _) if it == name));
+        if has_field && !had_counter {
+            return fail_on_key(key, format!("a patch on n{node} starts the counter {name:?} next to such a field"));
         }
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! Tells a bad sector from an outage of the disk while a node starts (docs/internals/corruption.md).
 //!
-//! Both make a read fail with `EIO`. Recovery gives up the data under a bad sector, as if it were corrupt. It must not do
-//! so in an outage, which may hit all replicas at once and destroys nothing.
+//! Both make a read fail with `EIO`. Recovery gives up the data under a bad sector, as if it were corrupt. It must not
+//! do so in an outage, which may hit all replicas at once and destroys nothing.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -52,7 +52,7 @@ impl BadSectors {
             let mut confirmed = self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
             if attempts == ATTEMPTS || confirmed.contains(&path) {
                 if confirmed.insert(path.clone()) {
-                    tracing::error!(%error, "a read keeps failing on a disk that otherwise works: treating it as corrupt");
+                    tracing::error!(%error, "a read keeps failing on a working disk: treating it as corrupt");
                 }
                 return Err(LsmError::BadSector { path });
             }

@@ -11,6 +11,9 @@ use crate::scripts::parser::request;
 /// The failover time in docs/concepts/linearizable.md.
 const FAILOVER_TIME: Duration = Duration::from_secs(4);
 
+/// The simulated store is small, so a value of this size takes a group commit of its own, and 100 fill its queue.
+const LONG_KIB: usize = 20;
+
 const THINK_TIME: Duration = Duration::from_millis(400);
 
 /// A client that keeps overwriting one key. Like a Redis connection, it repeats a failed write at the same node.
@@ -67,10 +70,10 @@ fn slowest_write(script: &mut Script, kinds: &[(&str, usize)], slow: usize, dela
 #[test]
 fn one_slow_disk_delays_no_write_beyond_the_failover_time() {
     for (settings, kinds) in [
-        ("nodes=3", &[("=k", 100)][..]),
-        ("nodes=3", &[("k", 100), ("k", 0)]),
-        ("nodes=3", &[("k", 100), ("=k", 0)]),
-        ("nodes=5", &[("=k", 100), ("k", 100), ("=k", 0)]),
+        ("nodes=3", &[("=k", LONG_KIB)][..]),
+        ("nodes=3", &[("k", LONG_KIB), ("k", 0)]),
+        ("nodes=3", &[("k", LONG_KIB), ("=k", 0)]),
+        ("nodes=5", &[("=k", LONG_KIB), ("k", LONG_KIB), ("=k", 0)]),
     ] {
         let slowest = slowest_write(&mut cluster(settings), kinds, 1, Duration::from_millis(900));
         assert!(slowest < FAILOVER_TIME, "{settings}, {kinds:?}: {slowest:?}");

@@ -13,12 +13,14 @@ mod man;
 mod files;
 mod secret;
 mod token;
+mod redact;
 mod options;
 mod format;
 mod signals;
 mod config;
 mod logging;
 mod reload;
+mod tether;
 mod serve;
 mod migrate;
 mod supervisor;
@@ -122,9 +124,17 @@ impl Command {
     }
 }
 
+/// Returns whether a command line that includes the program name starts a command of the user's.
+pub fn runs_user_command(mut arguments: impl Iterator<Item = OsString>) -> bool {
+    arguments.nth(1).is_some_and(|word| word == "lock" || word == supervisor::SUBCOMMAND)
+}
+
 /// Runs a command line that includes the program name, and returns the exit code.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let arguments = Vec::from_iter(arguments);
+    let mut arguments = Vec::from_iter(arguments);
+    if let Err(error) = tether::attach(&mut arguments) {
+        return finish(Err(error));
+    }
     if arguments.get(1).is_some_and(|word| word == supervisor::SUBCOMMAND) {
         return finish(supervisor::main(&arguments[2..]));
     }

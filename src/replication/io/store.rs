@@ -28,7 +28,12 @@ pub trait LocalStore {
     ) -> Result<(), AdmissionError>;
 
     /// Returns whether writes must wait because too much data is waiting for a disk that has not failed or filled up.
-    fn is_backlogged(&self) -> bool;
+    fn is_backlogged(&self) -> bool {
+        self.room() == 0
+    }
+
+    /// Returns how many more bytes make the store backlogged.
+    fn room(&self) -> u64;
 }
 
 /// A store for tests that caches nothing and accepts every write, so each key is read with an
@@ -49,8 +54,8 @@ impl LocalStore for Uncached {
         Ok(())
     }
 
-    fn is_backlogged(&self) -> bool {
-        false
+    fn room(&self) -> u64 {
+        u64::MAX
     }
 }
 

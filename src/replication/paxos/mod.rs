@@ -58,6 +58,7 @@ impl Paxos {
     pub(crate) fn has_work(&self, state: &ShardState) -> bool {
         !self.router.unrouted.is_empty()
             || !self.proposer.ready.is_empty()
+            || self.proposer.can_resume(state)
             || state.ballots.has_ended
             || !state.ballots.rewrites.is_empty()
     }
@@ -75,7 +76,7 @@ impl Paxos {
                 if let Some(key) = router.route(state, store, requester) {
                     proposer.submit(state, key, Some(requester));
                 }
-            } else if let Some(key) = proposer.ready.pop_front() {
+            } else if let Some(key) = proposer.next_ready(state) {
                 proposer.advance(state, router, store, &key);
             } else {
                 return;

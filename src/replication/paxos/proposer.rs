@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use sloop_wire::message::{Interpreter, Outcome, QuorumReport, Refusal, Reply, Request, ServerError};
 use sloop_wire::ring::Partition;
-use sloop_wire::timeouts::{HUNG_DISK_TIMEOUT, MAX_BALLOT_DELAY, PING_INTERVAL};
+use sloop_wire::timeouts::{HUNG_DISK_TIMEOUT, MAX_BALLOT_DELAY, MAX_WRITE_STALL, PING_INTERVAL};
 use sloop_wire::types::{Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
@@ -54,6 +54,8 @@ struct Shared {
     timers: Timers<(Key, Instant)>,
     /// The rounds whose local vote is not durable yet, by LSN.
     unsynced_votes: VecDeque<(Lsn, Key, RoundId)>,
+    /// The rounds that wait for room in the store, oldest first.
+    stalled: VecDeque<(Key, RoundId)>,
 }
 
 #[derive(Debug)]
@@ -99,6 +101,8 @@ enum Phase {
     /// The local register has to be read.
     Ready,
     Loading,
+    /// The store has had no room for the accept since this time.
+    Stalled(Instant),
     Voting(QuorumTracker),
 }
 
@@ -111,8 +115,8 @@ struct Context<'a> {
 
 impl Proposer {
     pub(super) fn new(seed: u64, interpreter: Option<&'static dyn Interpreter>) -> Proposer {
-        let (timers, unsynced_votes) = Default::default();
-        let shared = Shared { last_round: RoundId(0), interpreter, timers, unsynced_votes };
+        let (timers, unsynced_votes, stalled) = Default::default();
+        let shared = Shared { last_round: RoundId(0), interpreter, timers, unsynced_votes, stalled };
         Proposer { keys: Table::new(seed), ready: VecDeque::new(), shared }
     }
 
@@ -166,6 +170,27 @@ impl Proposer {
             None if had_round => self.ready.push_back(key.clone()),
             None => {}
         }
+    }
+
+    /// Returns whether the store has room for a round that has waited for it.
+    #[inline]
+    pub(super) fn can_resume(&self, state: &ShardState) -> bool {
+        !self.shared.stalled.is_empty() && state.store_room > 0
+    }
+
+    /// Takes the next key to advance. Those that have waited for room in the store go first.
+    pub(super) fn next_ready(&mut self, state: &ShardState) -> Option<Key> {
+        while self.can_resume(state)
+            && let Some((key, id)) = self.shared.stalled.pop_front()
+        {
+            if let Some(ActiveKey { round: Some(round), .. }) = self.keys.get_mut(&key)
+                && round.id == id
+            {
+                round.phase = Phase::Ready;
+                return Some(key);
+            }
+        }
+        self.ready.pop_front()
     }
 
     /// Starts the next round of a key if it can, and reads the local register if the round needs it.
@@ -340,6 +365,8 @@ impl Proposer {
                 self.ready.push_back(key);
             }
         }
+        let has_ended = |(key, id): &mut (Key, RoundId)| !self.keys.get(key).is_some_and(|active| active.is_in(*id));
+        while self.shared.stalled.pop_front_if(has_ended).is_some() {}
     }
 }
 
@@ -426,7 +453,7 @@ impl ActiveKey {
         if let Some(found) = &round.highest {
             cx.state.detect_fork(newest.as_deref(), found);
         }
-        let base = later(newest.clone(), round.highest.take());
+        let base = later(newest.clone(), round.highest.clone());
         let base_ballot = base.as_ref().and_then(|base| base.register()).map(|register| register.ballot);
         let record = cx.state.acceptor(partition);
         if !cx.state.may_propose(partition) {
@@ -442,12 +469,19 @@ impl ActiveKey {
         let is_up_to_date = base_ballot == Some(ballot) || cx.state.ballots.is_caught_up(partition);
         let is_write =
             |requester: &Requester| cx.router.get(*requester).is_some_and(|pending| pending.request.is_write());
-        let may_accept =
-            round.prepared.is_some() || (is_up_to_date && (!is_chosen || round.requests.iter().any(is_write)));
-        if !may_accept {
+        let may_log = !is_chosen || round.requests.iter().any(is_write);
+        if round.prepared.is_none() && !(is_up_to_date && may_log) {
             self.prepare(cx, ballot, &newest);
             return newest;
         }
+        // The store may have filled up since the requests were admitted, and even a small one rewrites its whole key.
+        if may_log && cx.state.store_room == 0 {
+            round.phase = Phase::Stalled(cx.state.now.instant);
+            cx.shared.stalled.push_back((self.key.clone(), round.id));
+            self.set_timer(cx, PING_INTERVAL);
+            return newest;
+        }
+        round.highest = None;
         let (now, uncertainty) = cx.state.view.clock.lease_time_at(cx.state.now);
         let expires_at = base.as_ref().and_then(|base| base.with_values().next()?.0.expires_at());
         if expires_at.is_some_and(|expires_at| uncertainty.is_end_uncertain(expires_at, now)) {
@@ -542,7 +576,9 @@ impl ActiveKey {
     fn on_round_timer(&mut self, cx: &mut Context) {
         match self.round.as_mut().map(|round| &mut round.phase) {
             Some(Phase::Voting(tracker)) => tracker.on_timer(cx.state),
-            Some(Phase::Loading) => return self.fail(cx, None),
+            Some(Phase::Stalled(since))
+                if cx.state.now.instant.since(*since) < MAX_WRITE_STALL && !cx.state.gives_way_in(self.partition) => {}
+            Some(Phase::Loading | Phase::Stalled(_)) => return self.fail(cx, None),
             _ => return,
         }
         self.set_timer(cx, PING_INTERVAL);

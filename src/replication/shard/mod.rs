@@ -94,6 +94,7 @@ impl Shard {
     pub fn handle(&mut self, now: Now, input: Input, store: &mut impl LocalStore, effects: &mut Effects) {
         self.state.pauses.observe(now);
         self.state.now = now;
+        self.state.store_room = store.room();
         std::mem::swap(&mut self.state.effects, effects);
         let mut counted = self.state.effects.len();
         self.dispatch(input, store);

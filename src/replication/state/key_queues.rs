@@ -443,6 +443,7 @@ impl ShardState {
         self.fences.unwatch_key(&key);
         let bytes = versions.as_deref().map_or(0, VersionSet::bytes);
         self.lag.on_transfer(bytes);
+        self.store_room = self.store_room.saturating_sub(bytes as u64);
         if bytes >= MIN_LARGE_SET_BYTES {
             self.offers.on_large_write(lsn, key.clone());
         }

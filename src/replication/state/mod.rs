@@ -135,6 +135,8 @@ pub(crate) struct ShardState {
     pub(crate) pending_responses: RequestTable<PendingResponse>,
     /// Admitted writes that the shard has yet to put into its write stall.
     pub(crate) stalled_writes: VecDeque<ReplyTo>,
+    /// The store's room in bytes, less what the current input has appended, which the store has yet to see.
+    pub(crate) store_room: u64,
     /// Number of requests in the tables of the coordinator and of Paxos.
     pub(crate) coordinated_requests: usize,
     /// Total size of the ordinary writes among them whose version has not been created yet.
@@ -217,6 +219,7 @@ impl ShardState {
             store_reads: StoreReads::new(seed),
             pending_responses: RequestTable::new(seed),
             stalled_writes: VecDeque::new(),
+            store_room: u64::MAX,
             coordinated_requests: 0,
             pending_write_bytes: 0,
             pending_proposal_bytes: 0,

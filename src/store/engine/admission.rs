@@ -121,7 +121,7 @@ impl Engine {
 
     /// Returns the size and the limit, in bytes, of the three backlogs: the WAL queue, all unflushed data in memory,
     /// and the WAL that crash recovery would replay.
-    fn backlog_levels(&self) -> [(u64, u64); 3] {
+    pub(super) fn backlog_levels(&self) -> [(u64, u64); 3] {
         let queued = self.log.queue_bytes();
         let in_memory = queued + self.unflushed().bytes() + self.memtable.frozen_bytes();
         [

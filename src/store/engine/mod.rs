@@ -685,8 +685,13 @@ impl LocalStore for Engine {
     }
 
     #[inline]
-    fn is_backlogged(&self) -> bool {
-        matches!(self.check_disk(), Err(AdmissionError::Overloaded { .. }))
+    fn room(&self) -> u64 {
+        match self.check_disk() {
+            Ok(()) => self.backlog_levels().into_iter().fold(u64::MAX, |room, (held, max)| room.min(max - held)),
+            Err(AdmissionError::Overloaded { .. }) => 0,
+            // Waiting does not help a disk that has failed or filled up.
+            Err(_) => u64::MAX,
+        }
     }
 }
 

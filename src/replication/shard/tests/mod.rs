@@ -62,8 +62,8 @@ impl LocalStore for Memory<'_> {
         if self.is_full { Err(error) } else { Ok(()) }
     }
 
-    fn is_backlogged(&self) -> bool {
-        self.is_full
+    fn room(&self) -> u64 {
+        if self.is_full { 0 } else { u64::MAX }
     }
 }
 

@@ -60,7 +60,7 @@ impl Shard {
             }
         } else if self.write_stall.is_active()
             && *budget > 0
-            && (!store.is_backlogged() || self.state.is_wal_behind())
+            && (self.state.store_room > 0 || (store.is_backlogged() && self.state.is_wal_behind()))
             && let Some((reply_to, write, may_start)) = self.write_stall.pop(now, budget)
         {
             match write {

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use sloop_wire::types::Key;
+
 use crate::causality::{Splice, VersionSet};
 use crate::io::Cached;
 use crate::io::store::LocalStore;
@@ -29,6 +31,21 @@ pub(crate) fn on_key_loaded(state: &mut ShardState, requester: Requester, newest
         // The request has timed out.
         _ => newest,
     }
+}
+
+/// Returns where the response goes, if a request is an accept that is still waiting for its key.
+pub(crate) fn waiting_accept(state: &mut ShardState, requester: Requester) -> Option<ReplyTo> {
+    let (reply_to, PendingResponse::Vote(request)) = state.pending_responses.get_mut(requester)? else { return None };
+    request.is_accept().then_some(reply_to)
+}
+
+/// Continues an accept that has waited for room in the store, and returns its key. Leaves any other request alone.
+pub(crate) fn resume(state: &mut ShardState, store: &mut impl LocalStore, requester: Requester) -> Option<Key> {
+    waiting_accept(state, requester)?;
+    let (reply_to, PendingResponse::Vote(request)) = state.pending_responses.remove(requester)? else { return None };
+    let key = request.key.clone();
+    on_request(state, store, reply_to, *request);
+    Some(key)
 }
 
 /// Checks the promise and reads or changes the register in one step. Responds once both are durable.

@@ -11,6 +11,7 @@ use crate::io::arrival::Arrival;
 use crate::io::store::{AdmissionError, LocalStore};
 use crate::io::tenant::Tenant;
 use crate::io::{Cached, Effect};
+use crate::paxos::acceptor;
 use crate::peer::{PeerRequest, PeerResponse, Rejection, has_large_value};
 use crate::replica;
 use crate::state::continuations::{ReplyTo, Requester};
@@ -83,8 +84,9 @@ impl Shard {
     /// Continues an admitted write that has waited for room in the store, and estimates the bytes that it has logged.
     fn resume_admitted(&mut self, requester: Requester, store: &mut impl LocalStore) -> usize {
         let state = &mut self.state;
-        let key =
-            replica::resume(state, store, requester).or_else(|| self.coordinator.resume_write(state, store, requester));
+        let key = acceptor::resume(state, store, requester)
+            .or_else(|| replica::resume(state, store, requester))
+            .or_else(|| self.coordinator.resume_write(state, store, requester));
         match key.and_then(|key| state.busy_versions(&key)) {
             Some(Cached::Hit(Some(versions))) => versions.bytes(),
             _ => 0,

@@ -104,10 +104,11 @@ impl Shard {
                 return;
             }
         };
-        // Admission control has not seen how much these writes log together. The rest wait until the store has.
+        // Admission control has not seen how much these writes log together, and the store may have filled up during
+        // the load. The rest wait until it has room.
         let mut budget = MAX_RESUMED_BYTES;
         while let Some(task) = tasks.pop_front() {
-            if budget == 0
+            if (budget == 0 || self.state.store_room == 0)
                 && let Some(reply_to) = self.waiting_write(&task)
             {
                 self.state.stalled_writes.push_back(reply_to);
@@ -125,11 +126,12 @@ impl Shard {
         }
     }
 
-    /// Returns where the reply goes, if the task is a client's write or a peer's merge that has not timed out.
+    /// Returns where the reply goes, if the task is a client's write, a merge or an accept that has not timed out.
     fn waiting_write(&mut self, task: &KeyTask) -> Option<ReplyTo> {
         match *task {
             KeyTask::Write(requester) => self.coordinator.reply_to(requester),
             KeyTask::Serve(requester) => replica::waiting_merge(&mut self.state, requester),
+            KeyTask::Vote(requester) => acceptor::waiting_accept(&mut self.state, requester),
             _ => None,
         }
     }

@@ -105,10 +105,11 @@ impl Shard {
                 return;
             }
         };
-        // Admission control has not seen how much these writes log together. The rest wait until the store has.
+        // Admission control has not seen how much these writes log together, and the store may have filled up during
+        // the load. The rest wait until it has room.
         let mut budget = MAX_RESUMED_BYTES;
         while let Some(task) = tasks.pop_front() {
-            if budget == 0
+            if (budget == 0 || self.state.store_room == 0)
                 && let Some(reply_to) = self.waiting_write(&task)
             {
                 self.state.stalled_writes.push_back(reply_to);
@@ -126,11 +127,12 @@ impl Shard {
         }
     }
 
-    /// Returns where the reply goes, if the task is a client's write or a peer's merge that has not timed out.
+    /// Returns where the reply goes, if the task is a client's write, a merge or an accept that has not timed out.
     fn waiting_write(&mut self, task: &KeyTask) -> Option<ReplyTo> {
         match *task {
             KeyTask::Write(requester) => self.coordinator.reply_to(requester),
             KeyTask::Serve(requester) => replica::waiting_merge(&mut self.state, requester),
+            KeyTask::Vote(requester) => acceptor::waiting_accept(&mut self.state, requester),
             _ => None,
         }
     }
@@ -232,6 +234,7 @@ impl Shard {
         let Shard { state, coordinator, repair, .. } = self;
         state.lag.record(Resource::DiskWrites, state.now.instant.since(state.keys.progress_at));
         state.keys.progress_at = state.now.instant;
+        state.wal_delay.on_synced(state.now.instant, through);
         state.keys.on_durable(through);
         while let Some(requester) = state.keys.pop_durable_waiter() {
             match state.pending_responses.remove(requester) {

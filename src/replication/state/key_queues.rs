@@ -443,6 +443,7 @@ impl ShardState {
         self.fences.unwatch_key(&key);
         let bytes = versions.as_deref().map_or(0, VersionSet::bytes);
         self.lag.on_transfer(bytes);
+        self.store_room = self.store_room.saturating_sub(bytes as u64);
         if bytes >= MIN_LARGE_SET_BYTES {
             self.offers.on_large_write(lsn, key.clone());
         }
@@ -547,6 +548,7 @@ impl ShardState {
             self.keys.progress_at = self.now.instant;
         }
         self.keys.last_lsn = self.keys.last_lsn.next();
+        self.wal_delay.on_append(self.now.instant, self.keys.last_lsn);
         self.keys.last_lsn
     }
 }

@@ -86,7 +86,7 @@ impl Tree {
         let mut live = LiveData::default();
         for entry in self.entries(keyspace::MERKLE_PREFIX, keyspace::decode_merkle_tree) {
             let partition = entry?.1.summary();
-            let queued = partition.tombstones + partition.expiring;
+            let queued = partition.tombstones + partition.expiring + partition.claims;
             live.partitions += 1;
             live.entries += partition.keys + queued;
             live.bytes += MERKLE_ENTRY_BYTES + partition.bytes + queued * QUEUE_ENTRY_BYTES;

@@ -44,6 +44,9 @@ pub mod shard;
 pub mod membership;
 pub mod codec;
 
+// What the HTTP port runs on top of the shards.
+pub mod claim;
+
 pub use self::causality::dedup::{KeyHash, OPERATION_BYTES, ReplacedOperation};
 pub use self::io::stats::Stats;
 pub use self::staleness::divergent_keys::VERIFICATION_TTL;

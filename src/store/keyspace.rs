@@ -274,7 +274,9 @@ pub fn decode_acceptor(key: &[u8], value: &[u8]) -> Result<(Partition, AcceptorR
 pub fn merkle_entry(partition: Partition, tree: &MerkleTree) -> (Vec<u8>, Vec<u8>) {
     let summary = tree.summary();
     let parts = [summary.keys, summary.tombstones, summary.expiring, summary.bytes].into_iter().chain(*tree.leaves());
-    (merkle_key(partition), parts.chain(tree.registers().encode()).flat_map(u64::to_le_bytes).collect())
+    // Claims exist only from cluster version 6, so an older release never meets their count.
+    let claims = (summary.claims > 0).then_some(summary.claims);
+    (merkle_key(partition), parts.chain(tree.registers().encode()).chain(claims).flat_map(u64::to_le_bytes).collect())
 }
 
 /// Returns the LSM key of a partition's Merkle tree.
@@ -303,11 +305,10 @@ fn get_merkle_tree(from: &mut Reader) -> Result<MerkleTree, DecodeError> {
     for leaf in &mut leaves {
         *leaf = from.u64("leaf")?;
     }
-    Ok(MerkleTree::from_parts(
-        PartitionSummary { root: 0, keys, tombstones, expiring, bytes },
-        leaves,
-        RegisterLeaves::decode(from)?,
-    ))
+    let registers = RegisterLeaves::decode(from)?;
+    let claims = if from.remaining() == 0 { 0 } else { from.u64("claims")? };
+    let summary = PartitionSummary { root: 0, keys, claims, tombstones, expiring, bytes };
+    Ok(MerkleTree::from_parts(summary, leaves, registers))
 }
 
 /// Returns the prefix of a partition's garbage collection queues.
@@ -436,7 +437,7 @@ mod tests {
     fn merkle_tree_round_trips_and_rejects_invalid() {
         let mut leaves = [0; LEAVES_PER_TREE];
         leaves[1] = 0x0102;
-        let summary = PartitionSummary { root: 0, keys: 3, tombstones: 2, expiring: 1, bytes: 1 << 40 };
+        let summary = PartitionSummary { root: 0, keys: 3, claims: 0, tombstones: 2, expiring: 1, bytes: 1 << 40 };
         let mut registers = RegisterLeaves::default();
         registers.toggle(LeafIndex(1), 0x0102);
         let tree = MerkleTree::from_parts(summary, leaves, registers);
@@ -446,6 +447,12 @@ mod tests {
         assert_eq!(hex::encode(&value[..32]), counts.replace(' ', ""));
         assert_eq!(hex::encode(&value[32..48]), "00000000000000000201000000000000");
         assert_eq!(hex::encode(&value[value.len() - 16..]), "02000000000000000201000000000000");
+
+        let claimed = PartitionSummary { claims: 1, ..summary };
+        let claimed = MerkleTree::from_parts(claimed, leaves, tree.registers().clone());
+        let (_, longer) = merkle_entry(Partition(258), &claimed);
+        assert_eq!(longer, [&value[..], &1_u64.to_le_bytes()].concat());
+        assert_eq!(decode_merkle_tree(&key, &longer), Ok((Partition(258), claimed)));
 
         assert_eq!(decode_merkle_tree(&key, &value), Ok((Partition(258), tree)));
         assert!(matches!(decode_merkle_tree(&key, &value[1..]), Err(KeyspaceError::Value { .. })));

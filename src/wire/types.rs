@@ -99,6 +99,11 @@ pub const TAG_BITS: u64 = 0xffff << 48;
 
 const _: () = assert!(MAX_PARTITIONS.trailing_zeros() <= TAG_BITS.count_ones());
 
+/// The start of the key of a claim. The [`TAG_BITS`] of the claimed key and a name of 16 bytes follow. Any bytes can be
+/// a user's key, so these were drawn at random.
+const CLAIM_PREFIX: &[u8; 12] = b"=\xff\xd9\x3d\x59\x6f\x68\xef\x16\xb6\x14\x2f";
+const CLAIM_KEY_BYTES: usize = CLAIM_PREFIX.len() + 2 + 16;
+
 /// A key of 1 to [`MAX_KEY_BYTES`] arbitrary bytes. Short keys are stored inline, and long ones are reference-counted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key {
@@ -147,6 +152,20 @@ impl Key {
         self.as_bytes().starts_with(b"=")
     }
 
+    /// Creates the hidden, linearizable key of a claim (docs/internals/claims.md), in the partition of `claimed`.
+    #[doc(hidden)]
+    pub fn claim(claimed: &Key, name: &[u8; 16]) -> Key {
+        let tag = &claimed.ring_hash.to_be_bytes()[..2];
+        Key::new([CLAIM_PREFIX, tag, name].concat()).expect("the key of a claim is short")
+    }
+
+    /// Whether this is the key of a claim, which no client may see or use.
+    #[doc(hidden)]
+    #[inline]
+    pub fn is_claim(&self) -> bool {
+        is_claim(self.as_bytes())
+    }
+
     /// Returns the bytes of the key.
     #[inline]
     pub fn as_bytes(&self) -> &[u8] {
@@ -159,10 +178,21 @@ impl Key {
 
 fn ring_hash(key: &[u8]) -> u64 {
     let whole = seahash::hash(key);
+    if is_claim(key) {
+        let tag = u16::from_be_bytes([key[CLAIM_PREFIX.len()], key[CLAIM_PREFIX.len() + 1]]);
+        return u64::from(tag) << TAG_BITS.trailing_zeros() | whole & !TAG_BITS;
+    }
     match hash_tag(key) {
         Some(tag) => seahash::hash(tag) & TAG_BITS | whole & !TAG_BITS,
         None => whole,
     }
+}
+
+/// Returns whether these are the bytes of the key of a claim.
+#[doc(hidden)]
+#[inline]
+pub fn is_claim(key: &[u8]) -> bool {
+    key.len() == CLAIM_KEY_BYTES && key.starts_with(CLAIM_PREFIX)
 }
 
 /// Returns the hash tag of a key: the bytes between its first `{` and the next `}`, if there are any, as in Redis

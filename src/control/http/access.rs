@@ -77,6 +77,11 @@ impl Requester {
         HttpClient { address: self.address, access: Arc::clone(&self.access) }
     }
 
+    /// Checks that the client has not given up on a write while this node was stalled.
+    pub(super) fn check_abandoned(&self, write: &KeyRequest) -> Result<(), ServerError> {
+        self.socket.check(write)
+    }
+
     /// Returns the requester's share of a resource.
     pub(super) fn budget<'a>(&'a self, resource: &'a Resource) -> Budget<'a> {
         Budget::new(resource, self.access.tenant(), &self.socket.output)
@@ -185,7 +190,7 @@ impl AppState {
         if !request.is_write() {
             return workers.request(request).await;
         }
-        requester.socket.check(&request)?;
+        requester.check_abandoned(&request)?;
         request.add_age(requester.socket.lock().client_status.waited());
         let is_withdrawable = request.key().is_some_and(Key::is_linearizable);
         let delay = if request.may_wait() { Duration::ZERO } else { STUCK_AFTER };

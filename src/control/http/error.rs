@@ -1,4 +1,4 @@
-//! Error responses: an HTTP status and a JSON body of the form `{"error": message}`, plus any numeric details.
+//! Error responses: an HTTP status and a JSON body with `error`, `mayHaveWritten` and any numeric details.
 
 use axum::http::header::{ACCEPT_ENCODING, ETAG, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, StatusCode};
@@ -53,6 +53,11 @@ pub(super) enum ApiError {
     NoSuchNode { name: String },
     #[error("{}", describe_failed_write(&.error.to_string(), .error.may_have_written()))]
     WriteFailed { error: ServerError, is_repeatable: bool },
+    #[error(
+        "an earlier attempt with this operation ID may have counted, or may still count, but it was not found: repeat \
+         the request with the same ID, which is safe"
+    )]
+    EarlierAttemptUnknown,
     #[error(transparent)]
     CommandRejected(#[from] CommandError),
     #[error("{reason}")]
@@ -90,6 +95,7 @@ impl ApiError {
             | ApiError::CommandRejected(_)
             | ApiError::DoesNotFit { .. } => StatusCode::CONFLICT,
             ApiError::NotReady(_) => StatusCode::SERVICE_UNAVAILABLE,
+            ApiError::EarlierAttemptUnknown => StatusCode::GATEWAY_TIMEOUT,
             ApiError::WriteFailed { error, is_repeatable: false } if error.may_have_written() => {
                 StatusCode::GATEWAY_TIMEOUT
             }
@@ -112,13 +118,19 @@ impl ApiError {
         }
     }
 
+    /// Returns whether the request is a write of a key that may have taken effect, or may still do so.
+    fn may_have_written(&self) -> bool {
+        match self {
+            ApiError::WriteFailed { error, .. } => error.may_have_written(),
+            other => *other == ApiError::EarlierAttemptUnknown,
+        }
+    }
+
     /// Returns the JSON body of the response.
     pub(super) fn body(&self) -> Json {
         let mut body = self.details();
         body["error"] = self.to_string().into();
-        if let ApiError::WriteFailed { error, .. } = self {
-            body["mayHaveWritten"] = error.may_have_written().into();
-        }
+        body["mayHaveWritten"] = self.may_have_written().into();
         if let Some(revision) = self.server_error().and_then(ServerError::revision) {
             body["revision"] = revision.into();
         }

@@ -113,7 +113,7 @@ fn partition_shares(
     partitions: &[(Partition, PartitionSummary)],
     replicated: usize,
 ) -> impl Iterator<Item = PartitionSize> {
-    let live = |summary: &PartitionSummary| summary.keys.saturating_sub(summary.tombstones);
+    let live = |summary: &PartitionSummary| summary.client_keys().saturating_sub(summary.tombstones);
     let total_keys: u64 = partitions.iter().map(|(_, summary)| live(summary)).sum();
     let total_bytes: u64 = partitions.iter().map(|(_, summary)| summary.bytes).sum();
     let skew_threshold = (SKEW_FACTOR / replicated as f64).max(MIN_SKEW_SHARE);

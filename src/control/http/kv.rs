@@ -9,7 +9,7 @@ use axum::http::header::{ACCEPT, VARY};
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use bytes::Bytes;
 use serde::Serialize;
-use sloop_replication::quorum::Quorums;
+use sloop_replication::claim::ClaimedAdd;
 use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::message::{
     Delete, Get, ListKeys, Page, Put, ReadResult, Reply, Request, RequestOptions, ServerError, VersionList, WriteMode,
@@ -25,7 +25,7 @@ use super::access::{AuthorizedRequest, Requester};
 use super::conditional::Representation;
 use super::request::{self, WriteOptions};
 use super::response::Base64;
-use super::{ApiError, AppState, JSON, RAW, Result, response};
+use super::{ApiError, AppState, JSON, RAW, Result, claim, response};
 
 /// A listing returns a partial page after this time, so that proxies do not time out.
 const LIST_TIME_LIMIT: Duration = Duration::from_secs(2);
@@ -137,23 +137,20 @@ pub(super) async fn write(state: &AppState, requester: &Requester, headers: &Hea
 
 /// Runs a put, a patch, a delete or an edit.
 pub(super) async fn send_write(state: &AppState, requester: &Requester, mut request: Request) -> Result<Reply> {
+    if ClaimedAdd::is_needed(&request) {
+        // The future is large, and every write would otherwise carry it.
+        return Box::pin(claim::add(state, requester, request)).await;
+    }
     let is_linearizable = request.key().is_some_and(Key::is_linearizable);
     let is_repeatable = !is_linearizable && !matches!(&request, Request::Patch(patch) if patch.adds());
     // HTTP libraries and proxies resend requests unchanged, so any request with an ID may be a retry.
-    if (is_linearizable || (!is_repeatable && may_miss_earlier_attempt(state, &request)))
+    if is_linearizable
         && request.operation().is_some()
         && let Some(options) = request.options_mut()
     {
         options.retry = true;
     }
     state.request(requester, request).await.map_err(|error| ApiError::WriteFailed { error, is_repeatable })
-}
-
-/// Returns whether a patch that is not marked as a retry may miss its earlier attempt. It reads only W replicas first.
-fn may_miss_earlier_attempt(state: &AppState, request: &Request) -> bool {
-    let Ok(view) = state.view() else { return true };
-    let (is_local, quorum) = Quorums::of(&view.layout).resolve(request.options().quorum, true);
-    is_local || quorum.needed() < quorum.min_intersecting()
 }
 
 /// Picks the representation: raw if `Accept` lists the raw media type and does not prefer JSON, otherwise JSON.

@@ -10,6 +10,7 @@ mod client_socket;
 mod conditional;
 mod request;
 pub mod fields;
+mod claim;
 mod kv;
 mod batch;
 mod changes;
@@ -116,6 +117,8 @@ struct AppState {
     metrics_renders: Resource,
     /// A Merkle tree can read the whole store, so only one is built at a time.
     merkle_builds: Arc<Semaphore>,
+    /// Limits the tasks that release the claims of failed adds.
+    claim_releases: Arc<Semaphore>,
     overview: Mutex<OverviewCache>,
     experiments: Arc<Experiments>,
 }
@@ -157,6 +160,7 @@ pub fn router(node: NodeContext) -> Router {
         request_memory: Resource::new(MAX_REQUEST_MEMORY.min(max_bytes)),
         response_memory: Resource::new(MAX_RESPONSE_MEMORY.min(max_bytes)),
         metrics_renders: Resource::new(1),
+        claim_releases: Arc::new(Semaphore::new(claim::MAX_RELEASES)),
         merkle_builds: Arc::new(Semaphore::new(1)),
         overview: Mutex::default(),
         experiments: Experiments::new(),

@@ -66,7 +66,8 @@ const ENCODED: ErrorResponse = (415, "the body has a Content-Encoding");
 const UNREADABLE: ErrorResponse = (500, "the node cannot read its data");
 const UNAVAILABLE: ErrorResponse =
     (503, "no quorum before the deadline, overloaded, writes stopped, starting or stopping");
-const UNKNOWN: ErrorResponse = (504, "the patch or linearizable write may or may not have been applied");
+const UNKNOWN: ErrorResponse =
+    (504, "the add or linearizable write may or may not have been applied: repeat it with the same operation ID");
 const FULL: ErrorResponse = (507, "the disk is full");
 
 const READ: &[ErrorResponse] = &[MALFORMED, UNREADABLE, UNAVAILABLE];
@@ -148,7 +149,7 @@ fn error() -> Value {
     json!({"type": "object", "required": ["error"], "properties": {
         "error": {"type": "string", "description": "What is wrong, and what to do."},
         "status": {"type": "integer", "description": "Only in a batch: the status that a GET of the key would have."},
-        "mayHaveWritten": {"type": "boolean", "description": "Whether a write may still take effect. Default: false."},
+        "mayHaveWritten": {"type": "boolean", "description": "Whether a write of a key may have taken effect."},
         "needed": {"type": "integer", "description": "Replicas that the quorum requires, if it was not met."},
         "got": {"type": "integer", "description": "Replicas that were available."},
         "asked": {"type": "integer", "description": "The requested R or W, if it exceeds the replication factor."},
@@ -421,7 +422,9 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
 fn idempotency_key() -> Value {
     let pattern = r#"^([!#-~]([ -~]{0,253}[!-~])?|"([ !#-\[\]-~]|\\["\\]){1,255}")$"#;
     let schema = json!({"type": "string", "pattern": pattern});
-    parameter("header", "Idempotency-Key", "the same as X-Sloop-Op-Id; may be a quoted string", &schema)
+    let description = "the operation ID, which may be quoted. With the default W, an add counts at most once per ID \
+        within 10 minutes, even if it is sent to several nodes at once";
+    parameter("header", "Idempotency-Key", description, &schema)
 }
 
 /// Returns the parameters of an add or a touch.
@@ -512,7 +515,7 @@ fn request_options(quorum: &str) -> Vec<Value> {
     let retry = json!({"type": "string", "enum": ["false", "true"], "default": "false"});
     let options = [
         parameter("query", "consistency", "with strict, fallback nodes do not count towards the quorum", &consistency),
-        parameter("query", "retry", "whether the request may be a retry", &retry),
+        parameter("query", "retry", "whether an earlier attempt may have been stored", &retry),
     ];
     [&quorum_and_deadline(quorum)[..], &options].concat()
 }

@@ -38,7 +38,7 @@ pub(super) struct PatchRequest {
     names_in_base64: Option<bool>,
     /// Only for a linearizable key: the context of a read, since which the key must not have changed.
     context: Option<String>,
-    /// Idempotency key: a retry with the same ID and key is deduplicated.
+    /// Idempotency key: a repeat with the same ID and key is deduplicated, so that an add counts at most once.
     #[cfg_attr(test, schemars(length(min = 1, max = 255)))]
     op_id: Option<String>,
 }

@@ -57,7 +57,8 @@ const MAX_READ_BYTES: u64 = 16 * 1_024 - 1;
 /// The response to a plaintext request when TLS is required (RFC 9110, section 15.5.22). EOF delimits its body.
 const TLS_REQUIRED: &[u8] = b"HTTP/1.1 426 Upgrade Required\r\nUpgrade: TLS/1.3\r\nConnection: Upgrade, close\r\n\
     Content-Type: application/json\r\n\r\n\
-    {\"error\":\"this node accepts only TLS: use an https:// URL, and pass --tls-ca to sloop commands\"}";
+    {\"error\":\"this node accepts only TLS: use an https:// URL, and pass --tls-ca to sloop commands\",\
+    \"mayHaveWritten\":false}";
 
 /// Draining stops after this much idle time: the client is waiting for the response, or has gone away.
 const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -142,7 +142,7 @@ impl IngestBuilder {
         self.run.index.push((leaf, offset));
         self.run.entries.push(entry);
         let delta = LeafDelta::between(key, None, Some(versions));
-        self.tree.apply(leaf, delta, key.is_linearizable());
+        self.tree.apply(leaf, key, delta);
         self.max_set_bytes = self.max_set_bytes.max(versions.bytes());
         if let Some(deletion) = Deletion::of(versions) {
             self.queued.push((key.clone(), deletion, delta.digest));

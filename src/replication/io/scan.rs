@@ -178,6 +178,9 @@ impl Scanner {
         key: Key,
         mut versions: Arc<VersionSet>,
     ) -> ControlFlow<()> {
+        if key.is_claim() {
+            return ControlFlow::Continue(());
+        }
         let is_live = versions.with_values().next().is_some();
         if is_live && self.live >= max_live {
             self.page.next = self.page.entries.last().map(|(last, _)| last.clone());

@@ -66,11 +66,13 @@ pub enum KeyContent {
 pub struct PartitionSummary {
     /// Root of the tree.
     pub root: u64,
-    /// Number of keys, including those that hold only tombstones.
+    /// Number of keys, including claims and those that hold only tombstones.
     pub keys: u64,
-    /// Number of keys that hold only tombstones.
+    /// Number of [claims](crate::claim), all of which expire or are deleted.
+    pub claims: u64,
+    /// Number of other keys that hold only tombstones.
     pub tombstones: u64,
-    /// Number of keys whose values all expire, or have expired.
+    /// Number of other keys whose values all expire, or have expired.
     pub expiring: u64,
     /// Total size of keys and versions, in bytes.
     pub bytes: u64,
@@ -102,15 +104,25 @@ pub struct MerkleTrees {
 }
 
 impl PartitionSummary {
-    fn apply(&mut self, delta: LeafDelta) {
+    /// Returns the number of keys that clients have written, including those that hold only tombstones.
+    pub fn client_keys(&self) -> u64 {
+        self.keys.saturating_sub(self.claims)
+    }
+
+    fn apply(&mut self, key: &Key, delta: LeafDelta) {
         let change = |holds: fn(KeyContent) -> bool| i64::from(holds(delta.after)) - i64::from(holds(delta.before));
         self.root ^= delta.digest;
-        self.keys = self.keys.wrapping_add_signed(change(|content| content != KeyContent::Absent));
+        self.bytes = self.bytes.wrapping_add_signed(delta.bytes);
+        let added = change(|content| content != KeyContent::Absent);
+        self.keys = self.keys.wrapping_add_signed(added);
+        if key.is_claim() {
+            self.claims = self.claims.wrapping_add_signed(added);
+            return;
+        }
         self.tombstones = self.tombstones.wrapping_add_signed(change(|content| content == KeyContent::Tombstones));
         self.expiring = self.expiring.wrapping_add_signed(change(|content| {
             matches!(content, KeyContent::Expiring | KeyContent::ExpiringFields)
         }));
-        self.bytes = self.bytes.wrapping_add_signed(delta.bytes);
     }
 
     /// Returns this total with the contribution `before` replaced by `after`.
@@ -119,6 +131,7 @@ impl PartitionSummary {
         PartitionSummary {
             root: self.root ^ before.root ^ after.root,
             keys: count(|sum| sum.keys),
+            claims: count(|sum| sum.claims),
             tombstones: count(|sum| sum.tombstones),
             expiring: count(|sum| sum.expiring),
             bytes: count(|sum| sum.bytes),
@@ -318,13 +331,13 @@ impl MerkleTree {
         MerkleTree { summary: PartitionSummary { root, ..summary }, leaves, registers }
     }
 
-    /// Applies the change that a write makes to its leaf. `is_register` says whether the key is linearizable.
-    pub fn apply(&mut self, leaf: LeafIndex, delta: LeafDelta, is_register: bool) {
-        if is_register {
+    /// Applies the change that a write makes to the leaf of its key.
+    pub fn apply(&mut self, leaf: LeafIndex, key: &Key, delta: LeafDelta) {
+        if key.is_linearizable() {
             self.registers.toggle(leaf, delta.digest);
         }
         self.leaves[usize::from(leaf.0)] ^= delta.digest;
-        self.summary.apply(delta);
+        self.summary.apply(key, delta);
     }
 
     /// Returns the root and the size of the partition.
@@ -374,8 +387,8 @@ impl MerkleTrees {
     pub fn apply_delta(&mut self, ring: Ring, key: &Key, delta: LeafDelta) {
         let hash = key.ring_hash();
         let tree = self.slot(ring.partition_of_hash(hash)).get_or_insert_default();
-        tree.apply(LeafIndex::from_hash(ring, hash), delta, key.is_linearizable());
-        self.total.apply(delta);
+        tree.apply(LeafIndex::from_hash(ring, hash), key, delta);
+        self.total.apply(key, delta);
     }
 
     /// Adds a key that the trees do not cover yet.

@@ -4,6 +4,7 @@
 //! ```text
 //!   reader     serves the gets of keys at rest, without a proposer
 //!   router     finds a proposer for any other request, and retries it until it has an outcome
+//!   minority   tells a claim that it cannot be decided on this side of a partition
 //!   proposer   runs one round at a time for each key, with all requests that have arrived since the last one
 //!   tracker    sends a prepare or an accept, and counts the votes
 //!   acceptor   votes for the rounds of other nodes
@@ -21,6 +22,7 @@ mod tracker;
 mod copy;
 pub(crate) mod recovery;
 pub(crate) mod source;
+mod minority;
 mod router;
 mod writers;
 mod records;

@@ -22,6 +22,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::timeouts::{BYPASS_DELAY, PING_INTERVAL, ROUTE_RETRY_DELAY, YIELD_TIME};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 
+use super::minority;
 use super::writers::{Writers, check_client_id};
 use crate::collections::timers::Timers;
 use crate::ids::RequestId;
@@ -89,6 +90,8 @@ pub(super) struct Pending {
     may_start_over: bool,
     /// The last other reason for which one has failed.
     error: Option<ServerError>,
+    /// For a claim, the last node that has said that it is in a minority.
+    witness: Option<NodeId>,
 }
 
 impl Router {
@@ -129,6 +132,12 @@ impl Router {
         {
             return state.reply(reply_to.requester, Err(error));
         }
+        if forwarder.is_some()
+            && minority::is_sloppy_claim(&request)
+            && minority::lacks_majority(state, state.ring.partition(&key))
+        {
+            return state.reply(reply_to.requester, Ok(minority::degraded(false)));
+        }
         let writer = (request.is_write() && request.operation().is_none()).then(|| self.writers.acquire(&key));
         if let Some(writer) = writer {
             set_id(&mut request, self.writers.next_id(writer, state.cluster_time()));
@@ -157,6 +166,7 @@ impl Router {
             tried: Nodes::new(),
             may_start_over: false,
             error: None,
+            witness: None,
         };
         self.requests.insert(reply_to, pending);
         self.unrouted.push_back(reply_to.requester);
@@ -180,9 +190,13 @@ impl Router {
         let partition = pending.partition;
         // Any other proposer would end the current ballot only to refuse the request too.
         let is_futile = pending.error == Some(ServerError::ClocksDisagree) && state.view.clock.is_split;
-        for node in
-            if is_futile { Nodes::new() } else { candidates(state, partition, requester, pending.is_second_hop) }
-        {
+        let witnesses = if minority::is_sloppy_claim(&pending.request) && requester.is_origin() {
+            minority::witnesses(state, partition, pending.witness)
+        } else {
+            Nodes::new()
+        };
+        let proposers = if is_futile { Nodes::new() } else { candidates(state, pending, requester) };
+        for node in proposers.into_iter().chain(witnesses.iter().copied()) {
             if pending.tried.contains(&node)
                 || state.verdict(partition, node).unless_bulk(pending.is_bulk) >= Verdict::Silent
             {
@@ -212,9 +226,11 @@ impl Router {
             }
         }
         let is_cut_off = pending.is_cut_off(state);
-        let must_wait = !reply_to.arrival.can_fail_over
+        let cannot_fail_over = !reply_to.arrival.can_fail_over
             && !pending.may_have_written
             && reply_to.arrival.first_sent.age(now) < DEFAULT_TIMEOUT;
+        // A witness may not have noticed the partition yet.
+        let must_wait = cannot_fail_over || !witnesses.is_empty();
         if requester.is_origin() && pending.start_over(state, !is_cut_off || must_wait) {
             if is_cut_off && let Requester::Client(id) = requester {
                 self.parked.push((id, pending.request.value_bytes()));
@@ -239,6 +255,16 @@ impl Router {
             return;
         }
         let (error, may_apply) = match response {
+            Ok(PeerResponse::Outcome(outcome)) if minority::is_degraded(&outcome) => {
+                let before = std::mem::replace(&mut pending.witness, pending.proposer);
+                if pending.proposer.is_some_and(|node| minority::is_confirmed(state, pending.partition, before, node))
+                    && requester.is_origin()
+                {
+                    let reply = minority::degraded(pending.may_have_written);
+                    return self.reply(state, requester, Ok(reply));
+                }
+                (None, false)
+            }
             Ok(PeerResponse::Outcome(outcome)) => match *outcome {
                 Err(ServerError::QuorumNotMet { .. }) => (None, true),
                 Err(ServerError::NoMajority { .. } | ServerError::ShuttingDown) => (None, false),
@@ -471,8 +497,7 @@ impl Pending {
 
     /// Returns whether no majority of the replicas is reachable, [`BYPASS_DELAY`] after the request arrived.
     fn is_cut_off(&self, state: &ShardState) -> bool {
-        let has_link = |node| state.verdict(self.partition, node) < Verdict::Unreachable;
-        state.now.instant.since(self.arrived_at) >= BYPASS_DELAY && !state.is_majority_where(self.partition, has_link)
+        state.now.instant.since(self.arrived_at) >= BYPASS_DELAY && minority::lacks_majority(state, self.partition)
     }
 
     /// Prepares to try all replicas again. Returns false if that is pointless, so that the client can try another node.
@@ -507,14 +532,16 @@ impl Pending {
 }
 
 /// Returns the replicas that may propose a request, in the order in which to try them.
-fn candidates(state: &ShardState, partition: Partition, requester: Requester, is_second_hop: bool) -> Nodes {
+fn candidates(state: &ShardState, pending: &Pending, requester: Requester) -> Nodes {
     let view = &*state.view;
+    let Pending { partition, is_second_hop, .. } = *pending;
     let mut replicas: Nodes =
         view.layout.replicas(partition).filter(|node| view.has_data(&view.layout, *node)).collect();
     replicas.sort_by_key(|node| view.is_demoted(*node));
     let is_from_client = requester.is_origin();
     let Some(position) = replicas.iter().position(|node| *node == view.me) else {
-        return if is_from_client { replicas } else { Nodes::new() };
+        let is_witness = !is_second_hop && minority::is_sloppy_claim(&pending.request);
+        return if is_from_client || is_witness { replicas } else { Nodes::new() };
     };
     let winner = recent_winner(state, partition);
     let yields = winner.is_some_and(|winner| replicas[..position].iter().any(|node| winner.belongs_to(*node)));

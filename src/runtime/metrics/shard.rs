@@ -133,8 +133,9 @@ const GAUGES: [Metric<Stats>; 16] = [
 ];
 
 /// Gauges of the data that the shard holds.
-const DATA_GAUGES: [Metric<PartitionSummary>; 4] = [
-    ("sloop_keys", "Keys, including deleted keys whose tombstones await collection.", |summary| summary.keys),
+const DATA_GAUGES: [Metric<PartitionSummary>; 5] = [
+    ("sloop_keys", "Keys, including deleted keys whose tombstones await collection.", PartitionSummary::client_keys),
+    ("sloop_claims", "Operation IDs that adds over HTTP have claimed.", |summary| summary.claims),
     ("sloop_tombstones", "Keys that have only tombstones.", |summary| summary.tombstones),
     ("sloop_expiring_keys", "Keys whose values all have an expiry time.", |summary| summary.expiring),
     ("sloop_bytes", "Uncompressed size of all keys and their versions.", |summary| summary.bytes),

@@ -70,7 +70,7 @@ impl NodeStatus {
     pub fn of(now: Instant, summary: PartitionSummary, stats: &Stats) -> NodeStatus {
         let age = |since: Instant| now.since(since);
         NodeStatus {
-            keys: summary.keys,
+            keys: summary.client_keys(),
             tombstones: summary.tombstones,
             bytes: summary.bytes,
             hints: stats.hints_pending,
@@ -89,9 +89,9 @@ impl NodeStatus {
         }
     }
 
-    /// Returns whether there are neither keys nor hints, and therefore no data that other nodes might still need.
+    /// Returns whether there are no keys, claims or hints, and therefore no data that other nodes might still need.
     pub fn is_empty(&self) -> bool {
-        self.keys == 0 && self.hints == 0
+        self.keys == 0 && self.bytes == 0 && self.hints == 0
     }
 
     /// Estimates the time until all replicas are in sync. Returns `None` if they are, or if there is no rate yet.

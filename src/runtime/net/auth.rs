@@ -175,6 +175,9 @@ impl Access {
     /// Checks that the token allows a client request.
     #[inline]
     pub fn check(&self, request: &Request) -> Result<(), ServerError> {
+        if request.key().is_some_and(Key::is_claim) {
+            return Err(self.deny("this key is reserved for sloop's own use: choose another".to_owned()));
+        }
         if matches!(request, Request::Patch(Patch { is_restore: true, .. })) {
             self.require(Permission::Admin)?;
         }

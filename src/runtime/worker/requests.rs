@@ -206,7 +206,7 @@ impl Worker {
     /// Starts or forwards a request, unless its client has already timed out.
     #[inline(always)]
     pub(super) fn route_request(&mut self, origin: Origin, tenant: Tenant, request: Request, arrival: Arrival) {
-        if let Some(key) = request.key() {
+        if let Some(key) = request.key().filter(|key| !key.is_claim()) {
             self.hot_keys.record(self.now.instant, key);
         }
         if let Err(error) = arrival.check(self.now.instant, &request) {

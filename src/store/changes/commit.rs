@@ -3,7 +3,7 @@
 use sloop_replication::ids::{LogId, Lsn};
 use sloop_replication::io::{Append, Mutation};
 use sloop_replication::merkle::{KeyContent, LeafDelta};
-use sloop_wire::types::WallTime;
+use sloop_wire::types::{WallTime, is_claim};
 
 use super::format::put_key;
 use crate::wal::LoggedRecord;
@@ -27,9 +27,9 @@ impl CommitKeys {
         let mut keys = Vec::with_capacity(appends.iter().map(|append| 2 + append.key.as_bytes().len()).sum());
         for Append { key, mutation, .. } in appends.iter().filter(|append| !append.is_transfer()) {
             match mutation {
-                Mutation::Merge { .. } => put_key(&mut keys, key.as_bytes()),
-                Mutation::Remove { leaf_delta, .. } if may_be_expiry(*leaf_delta) => put_key(&mut keys, key.as_bytes()),
-                Mutation::Ingest(ingest) => ingest.run.entries().iter().for_each(|entry| put_key(&mut keys, entry.key)),
+                Mutation::Merge { .. } => report(&mut keys, key.as_bytes()),
+                Mutation::Remove { leaf_delta, .. } if may_be_expiry(*leaf_delta) => report(&mut keys, key.as_bytes()),
+                Mutation::Ingest(ingest) => ingest.run.entries().iter().for_each(|entry| report(&mut keys, entry.key)),
                 _ => {}
             }
         }
@@ -41,11 +41,9 @@ impl CommitKeys {
         let mut keys = Vec::new();
         match record.raw.decode() {
             _ if record.raw.is_transfer() => {}
-            Ok(Record::Versions { key, .. } | Record::Spliced { key, .. }) => put_key(&mut keys, key.as_bytes()),
-            Ok(Record::Drop { key, leaf_delta }) if may_be_expiry(leaf_delta) => put_key(&mut keys, key.as_bytes()),
-            Ok(Record::Ingest { entries, .. }) => {
-                entries.iter().for_each(|(key, _)| put_key(&mut keys, key.as_bytes()))
-            }
+            Ok(Record::Versions { key, .. } | Record::Spliced { key, .. }) => report(&mut keys, key.as_bytes()),
+            Ok(Record::Drop { key, leaf_delta }) if may_be_expiry(leaf_delta) => report(&mut keys, key.as_bytes()),
+            Ok(Record::Ingest { entries, .. }) => entries.iter().for_each(|(key, _)| report(&mut keys, key.as_bytes())),
             _ => {}
         }
         CommitKeys { log, through: record.raw.lsn, time, keys }
@@ -54,6 +52,13 @@ impl CommitKeys {
     /// Returns the memory usage in bytes.
     pub fn bytes(&self) -> usize {
         size_of::<CommitKeys>() + self.keys.capacity()
+    }
+}
+
+/// Appends a key, unless it is hidden from clients.
+fn report(keys: &mut Vec<u8>, key: &[u8]) {
+    if !is_claim(key) {
+        put_key(keys, key);
     }
 }
 

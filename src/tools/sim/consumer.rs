@@ -168,7 +168,7 @@ impl Consumer {
                     observe(env, FeedEvent::Complete { requested_at: sent_at });
                     observe(env, FeedEvent::CaughtUp { requested_at: sent_at });
                     self.cursor = page.cursor;
-                    self.stage = Stage::Auditing(env.checker.model.keys.keys().cloned().collect());
+                    self.stage = Stage::Auditing(env.checker.model.client_keys().map(|(key, _)| key.clone()).collect());
                 } else {
                     self.page = Some((page, sent_at));
                 }
@@ -209,7 +209,7 @@ impl Consumer {
         match (outcome, &mut dump.keys) {
             (Ok(Ok(Reply::Changes(page))), _) if is_done(&page) => {
                 observe(env, FeedEvent::Passed { node: self.node, asked_at: dump.started_at });
-                let mut keys = Vec::from_iter(env.checker.model.keys.keys().cloned());
+                let mut keys = Vec::from_iter(env.checker.model.client_keys().map(|(key, _)| key.clone()));
                 keys.retain(|key| !key.is_linearizable() && self.rng.per_mille(100));
                 dump.keys = Some((keys, page.quorum));
             }

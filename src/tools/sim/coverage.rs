@@ -140,6 +140,8 @@ points! {
         CheckedChangePage "complete page of changes",
         CheckedSloppyCatchUp "sloppy write checked after catching up",
         CheckedCopiedKey "key compared with a consumer's copy",
+        CheckedClaimedAdd "add that had to be applied at most once",
+        WaivedClaim "add that could get no claim",
         CheckedRoundTrips "linearizable request without faults",
     }
     PeerRequest {

@@ -16,6 +16,7 @@
 //!   registers      the part of the workload that uses linearizable keys
 //!   call           sending a client request, and receiving its reply
 //!   lister         the client that lists keys
+//!   http_adds      the clients that repeat adds over HTTP, and the ports that run them
 //!   clients        the workload
 //!   operator       admin commands that change the membership
 //!   faults         fault injection
@@ -23,6 +24,7 @@
 //!   liveness       the phase in which requests must succeed
 //!   outages        the phase in which they must keep succeeding while the faults move
 //!   slow_nodes     the phase in which they must not notice slow nodes
+//!   repeats        the phases in which a repeated add must count once
 //!   run            the phases of a run, and sweeps (runs of many seeds)
 //!   program        the command line
 //!   scripts        short scripted tests
@@ -51,6 +53,7 @@ mod bundled;
 mod call;
 mod lister;
 mod consumer;
+mod http_adds;
 mod clients;
 mod operator;
 mod faults;
@@ -58,6 +61,7 @@ mod world;
 mod liveness;
 mod outages;
 mod slow_nodes;
+mod repeats;
 pub mod run;
 pub mod program;
 #[cfg(test)]

@@ -23,7 +23,7 @@ use crate::rng::SimRng;
 use crate::run_config::{RunConfig, Scenario};
 use crate::trace::Trace;
 use crate::world::World;
-use crate::{liveness, outages, slow_nodes};
+use crate::{liveness, outages, repeats, slow_nodes};
 
 /// Time limit for forming a cluster.
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -228,6 +228,12 @@ pub(super) fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
     }
     if world.cluster.env.config.outages > 0 {
         outages::serve_through_outages(world);
+        return quiesce(world);
+    }
+    if world.cluster.env.config.has_http_adds {
+        repeats::serve_repeated_adds(world);
+        let finished = world.wait(QUIESCENCE_TIMEOUT, |world| world.http_adds.are_done());
+        require_finished(world, finished, || "an add has not released its claim".to_owned())?;
         return quiesce(world);
     }
     if world.cluster.env.config.has_slow_nodes {
@@ -582,7 +588,7 @@ fn describe_layouts(world: &World) -> String {
 
 /// Reads every key, which must succeed.
 fn read_all(world: &mut World) {
-    let keys: Vec<_> = world.cluster.env.checker.model.keys.keys().cloned().collect();
+    let keys: Vec<_> = world.cluster.env.checker.model.client_keys().map(|(key, _)| key.clone()).collect();
     world.cluster.env.checker.history.must_succeed = true;
     for keys in keys.chunks(world.cluster.env.config.clients) {
         // A violation stops the run, perhaps while a node is down.

@@ -54,14 +54,16 @@ pub enum Scenario {
     Slow,
     /// Like the default, but most writes are patches of a few keys.
     Fields,
+    /// Adds that clients repeat over HTTP, with one faulty node and then with all kinds of faults.
+    Claims,
 }
 
 impl Scenario {
     /// All scenarios, in the order of the documentation.
     pub const ALL: &[Scenario] = {
         use Scenario::{
-            Calm, Changes, Default, Deletes, Disks, Fields, Five, Large, Linearizable, Network, Outages, Processes,
-            Regions, Slow, Small, Twelve,
+            Calm, Changes, Claims, Default, Deletes, Disks, Fields, Five, Large, Linearizable, Network, Outages,
+            Processes, Regions, Slow, Small, Twelve,
         };
         &[
             Default,
@@ -80,6 +82,7 @@ impl Scenario {
             Outages,
             Slow,
             Fields,
+            Claims,
         ]
     };
 
@@ -102,6 +105,7 @@ impl Scenario {
             Scenario::Outages => "outages",
             Scenario::Slow => "slow",
             Scenario::Fields => "fields",
+            Scenario::Claims => "claims",
         }
     }
 }
@@ -233,6 +237,8 @@ pub(crate) struct RunConfig {
     pub has_backlog: bool,
     /// Whether the run has [slow nodes](crate::slow_nodes) in place of rounds.
     pub has_slow_nodes: bool,
+    /// Whether the run has [repeated adds](crate::repeats) in place of rounds.
+    pub has_http_adds: bool,
     /// Whether the nodes are assigned round-robin to three racks of one region.
     pub has_racks: bool,
     /// Patches per thousand writes.
@@ -321,6 +327,7 @@ impl RunConfig {
             outages: 0,
             has_backlog: false,
             has_slow_nodes: false,
+            has_http_adds: false,
             has_racks: false,
             patches: 0,
             has_large_fields: false,
@@ -403,6 +410,7 @@ impl RunConfig {
             Scenario::Linearizable => self.focus_on_linearizable_keys(rng),
             Scenario::Outages => self.focus_on_outages(rng),
             Scenario::Slow => self.focus_on_slow_nodes(rng),
+            Scenario::Claims => self.focus_on_claims(rng),
             Scenario::Fields => {
                 self.patches = rng.pick(&[900, 980, 1_000]);
                 self.keys = self.keys.min(12);
@@ -414,6 +422,19 @@ impl RunConfig {
                 }
             }
         }
+    }
+
+    /// Replaces the rounds of faults with repeated adds, which are claimed if W is a majority.
+    fn focus_on_claims(&mut self, rng: &mut SimRng) {
+        let (nodes, n) = rng.pick(&[(3, 3), (3, 3), (4, 3), (5, 3), (5, 3), (5, 5)]);
+        self.has_http_adds = true;
+        self.nodes = nodes;
+        self.replication = ReplicationConfig::majority(n);
+        self.partitions = 8;
+        self.cores = self.cores.min(2);
+        self.calls = 100;
+        self.think_time = Duration::from_millis(200);
+        self.background_rate = 1_024 * 1_024;
     }
 
     /// Gives a few keys large fields. The write queue stays small, so that patches have to wait for the store.

@@ -6,6 +6,7 @@ use crate::clients::Clients;
 use crate::cluster::Cluster;
 use crate::event::{Event, FaultEnd, NodeIndex, WorldEvent};
 use crate::faults::{Faults, Rollback};
+use crate::http_adds::{FIRST_ATTEMPT, HttpAdds};
 use crate::operator::Operator;
 use crate::rng::SimRng;
 use crate::run_config::RunConfig;
@@ -18,6 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct World {
     pub cluster: Cluster,
     pub clients: Clients,
+    pub http_adds: HttpAdds,
     pub operator: Operator,
     rollback: Option<Rollback>,
 }
@@ -25,7 +27,13 @@ pub(super) struct World {
 impl World {
     pub(super) fn new(rng: SimRng, config: RunConfig, trace: Trace) -> World {
         let clients = Clients::new(&config, &rng);
-        World { cluster: Cluster::new(rng, config, trace), clients, operator: Operator::default(), rollback: None }
+        World {
+            cluster: Cluster::new(rng, config, trace),
+            clients,
+            http_adds: HttpAdds::default(),
+            operator: Operator::default(),
+            rollback: None,
+        }
     }
 
     /// Starts a stopped node.
@@ -66,6 +74,9 @@ impl World {
         match event {
             Event::Core(addr, _) => self.cluster.on_event(addr.node, event),
             Event::Members(index, ..) => self.cluster.on_event(index, event),
+            Event::Client(client @ FIRST_ATTEMPT.., event) => {
+                self.http_adds.on_event(client, event, &mut self.cluster.env)
+            }
             Event::Client(client, event) => self.clients.on_event(client, event, &mut self.cluster.env),
             Event::World(WorldEvent::NextFault) => self.faults().inject_next(),
             Event::World(WorldEvent::EndFault(end)) => {

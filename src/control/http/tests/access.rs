@@ -13,7 +13,7 @@ const UNRESTRICTED_PATHS: [&str; 2] = ["/admin/info", "/admin/openapi.json"];
 
 /// Creates a node with these access tokens, each given as name, permissions and key prefix. Its membership task accepts
 /// every command. Also returns a counter of denied requests.
-fn node(tokens: &[(&str, &str, &str)]) -> (NodeContext, Arc<AtomicU64>) {
+pub(super) fn node(tokens: &[(&str, &str, &str)]) -> (NodeContext, Arc<AtomicU64>) {
     let grant = |(name, permissions, prefix): &(&str, &str, &str)| Grant {
         name: (*name).to_owned(),
         token: TokenHash::of(name.as_bytes()),

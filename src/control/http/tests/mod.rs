@@ -26,6 +26,7 @@ use crate::{member_rpc, testing};
 mod access;
 mod batch;
 mod changes;
+mod claims;
 mod cluster;
 mod contents;
 mod dashboard;

@@ -19,6 +19,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Dot, Instant, Key};
 
 use self::history::{Exchange, History};
+pub(crate) use self::invariants::claims::HTTP_ID_PREFIX;
 use self::invariants::{Invariants, Keys};
 use self::model::{Model, Proposal, Rank};
 pub(crate) use self::model::{PartitionAccess, RecoveredState, Vote};
@@ -92,14 +93,16 @@ impl Checker {
         }
     }
 
-    /// Returns false for the consumer of changes, which keeps asking any node while other requests have to succeed.
-    fn is_in_history(&self, caller: CallId) -> bool {
-        self.model.config.change_retention.is_none() || caller.client != self.model.config.consumer()
+    /// Returns false for the consumer of changes, which keeps asking any node while other requests have to succeed,
+    /// and for claims, which no client sees.
+    fn is_in_history(&self, caller: CallId, request: &Request) -> bool {
+        (self.model.config.change_retention.is_none() || caller.client != self.model.config.consumer())
+            && !request.key().is_some_and(Key::is_claim)
     }
 
     pub(super) fn on_invoked(&mut self, now: Instant, caller: CallId, node: NodeIndex, request: &Request) {
         let call = self.model.start_call(now, node, request);
-        if self.is_in_history(caller) {
+        if self.is_in_history(caller, request) {
             self.history.on_invoked(now, caller, request);
         }
         self.model.calls.insert(caller, call);
@@ -133,7 +136,7 @@ impl Checker {
         let Some(call) = self.model.calls.remove(&caller) else { return };
         let region = self.model.region_of(&call);
         let exchange = Exchange { caller, request: &call.request, region, started_at: call.started_at, outcome };
-        if self.is_in_history(caller)
+        if self.is_in_history(caller, &call.request)
             && let Err(Failure { message, key }) = self.history.on_received(now, &exchange)
         {
             self.violation.get_or_insert(Violation { invariant: "reply", message, key, at: now });

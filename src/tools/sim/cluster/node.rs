@@ -542,7 +542,8 @@ impl SimNode {
         let (partition, tree) = all[env.rng.index(all.len())];
         let mut tree = tree.clone();
         let leaf = LeafIndex(u8::try_from(env.rng.index(LEAVES_PER_TREE)).expect("a leaf"));
-        tree.apply(leaf, LeafDelta { digest: env.rng.next_u64() | 1, ..LeafDelta::default() }, false);
+        let key = Key::new("k").expect("a short key");
+        tree.apply(leaf, &key, LeafDelta { digest: env.rng.next_u64() | 1, ..LeafDelta::default() });
         self.store.lsm.put_merkle_tree(partition, &tree);
         self.store.corrupt_tree = Some(partition);
     }

@@ -47,6 +47,14 @@ impl Faults<'_> {
         }
     }
 
+    /// Cuts all links between two sets of nodes.
+    pub(crate) fn split(&mut self, one: &[NodeIndex], other: &[NodeIndex]) {
+        for &index in one {
+            let links = other.iter().flat_map(|&peer| [(peer, index), (index, peer)]);
+            self.cut(links.collect(), index, CoveragePoint::CutTwoWays);
+        }
+    }
+
     fn inject_permanent_fault(&mut self, index: NodeIndex, core: &[NodeIndex]) {
         let inbound = core.iter().map(|other| (*other, index));
         let outbound = core.iter().map(|other| (index, *other));

@@ -11,6 +11,7 @@ mod bootstrap;
 mod bulk;
 mod catch_up;
 mod change_feed;
+mod claims;
 mod connections;
 mod cores;
 mod corruption;

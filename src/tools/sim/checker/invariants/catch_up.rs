@@ -109,7 +109,7 @@ impl CatchUp {
                 self.copy.insert(key.clone(), (started_at, found.cloned()));
             }
             FeedEvent::Proven { asked_at } => {
-                for key in model.keys.keys() {
+                for (key, _) in model.client_keys() {
                     self.check_copy(model, key, asked_at)?;
                 }
             }

@@ -155,7 +155,7 @@ impl Changes {
                     self.reliable_since = now;
                 }
                 self.checked_pages += 1;
-                for (key, key_model) in &model.keys {
+                for (key, key_model) in model.client_keys() {
                     self.check_writes(model, key, key_model, requested_at)?;
                 }
             }

@@ -13,7 +13,7 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
     if call.is_local() || quorum.required < needed {
         return Ok(());
     }
-    for (key, key_model) in &model.keys {
+    for (key, key_model) in model.client_keys() {
         let is_left_out = model.ring.partition(key) == list.partition
             && list.after.as_ref().is_none_or(|after| after < key)
             && page.next.as_ref().is_none_or(|next| key <= next)

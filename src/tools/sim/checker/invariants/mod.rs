@@ -18,6 +18,7 @@ mod staleness;
 mod first_reads;
 mod repairs;
 mod retry;
+pub(super) mod claims;
 mod convergence;
 mod merkle_trees;
 mod deadline;
@@ -103,6 +104,7 @@ pub(super) fn all() -> Invariants {
         ("divergence_age", All, Box::new(repairs::DivergenceAge::default())),
         ("throttle", All, Box::new(repairs::throttle)),
         ("retry", Ordinary, Box::new(retry::Retry::default())),
+        ("claims", All, Box::new(claims::Claims::default())),
         ("convergence", All, Box::new(convergence::observe)),
         ("merkle_trees", All, Box::new(merkle_trees::Trees::default())),
         ("deadline", All, Box::new(deadline::observe)),

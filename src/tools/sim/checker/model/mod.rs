@@ -185,6 +185,11 @@ pub(crate) struct RecoveredState {
 }
 
 impl Model {
+    /// Returns the keys that clients can see, which are all but the claims.
+    pub(crate) fn client_keys(&self) -> impl Iterator<Item = (&Key, &KeyModel)> {
+        self.keys.iter().filter(|(key, _)| !key.is_claim())
+    }
+
     pub(crate) fn new(config: &RunConfig) -> Model {
         Model {
             config: config.clone(),

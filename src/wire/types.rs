@@ -99,7 +99,7 @@ pub const TAG_BITS: u64 = 0xffff << 48;
 
 const _: () = assert!(MAX_PARTITIONS.trailing_zeros() <= TAG_BITS.count_ones());
 
-/// The start of the key of a claim. The [`TAG_BITS`] of the claimed key and a name of 16 bytes follow. Any bytes can be
+/// The start of the key of a claim. The [`TAG_BITS`] of its hash and a name of 16 bytes follow. Any bytes can be
 /// a user's key, so these were drawn at random.
 const CLAIM_PREFIX: &[u8; 12] = b"=\xff\xd9\x3d\x59\x6f\x68\xef\x16\xb6\x14\x2f";
 const CLAIM_KEY_BYTES: usize = CLAIM_PREFIX.len() + 2 + 16;
@@ -152,11 +152,10 @@ impl Key {
         self.as_bytes().starts_with(b"=")
     }
 
-    /// Creates the hidden, linearizable key of a claim (docs/internals/claims.md), in the partition of `claimed`.
+    /// Creates the hidden, linearizable key of a claim (docs/internals/claims.md), whose hash starts with `tag`.
     #[doc(hidden)]
-    pub fn claim(claimed: &Key, name: &[u8; 16]) -> Key {
-        let tag = &claimed.ring_hash.to_be_bytes()[..2];
-        Key::new([CLAIM_PREFIX, tag, name].concat()).expect("the key of a claim is short")
+    pub fn claim(tag: u16, name: &[u8; 16]) -> Key {
+        Key::new([&CLAIM_PREFIX[..], &tag.to_be_bytes(), name].concat()).expect("the key of a claim is short")
     }
 
     /// Whether this is the key of a claim, which no client may see or use.

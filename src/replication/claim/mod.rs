@@ -20,6 +20,7 @@ use std::time::Duration;
 use sloop_wire::message::{
     Delete, Expiry, Get, Outcome, Patch, Put, Refusal, Reply, Request, RequestOptions, ServerError, WriteMode,
 };
+use sloop_wire::ring::Ring;
 use sloop_wire::timeouts::{DEFAULT_HEDGE_DELAY, MAX_HEDGE_DELAY};
 use sloop_wire::types::{Instant, Key, OperationId, Value};
 
@@ -113,7 +114,8 @@ impl ClaimedAdd {
         let is_strict_retry = patch.options.strict && patch.options.retry;
         // Such a patch reads too few replicas to find an earlier attempt, unless it is marked.
         patch.options.retry |= is_weak;
-        let claim = claim_key(&patch.key, patch.operation.as_ref().expect("the patch has an operation id"));
+        let ring = Ring::new(view.layout.partitions());
+        let claim = claim_key(ring, &patch.key, patch.operation.as_ref().expect("the patch has an operation id"));
         let majority = quorums.n / 2 + 1;
         let mut add = ClaimedAdd { patch, claim, token, losses: 0, majority, started_at: now, phase: Phase::Claiming };
         let step = if !is_weak && view.version >= ClusterVersion::SIXTH {
@@ -300,9 +302,13 @@ impl Step {
 
 /// Returns the key of the claim on an operation id of `key`. The hash is cryptographic, so that no client can block the
 /// id of another.
-pub fn claim_key(key: &Key, operation: &OperationId) -> Key {
+pub fn claim_key(ring: Ring, key: &Key, operation: &OperationId) -> Key {
     let id = operation.as_bytes();
     let length = u8::try_from(id.len()).expect("an operation id is short");
     let hash = sha256(&[&[length], id, key.as_bytes()].concat());
-    Key::claim(key, hash.first_chunk().expect("the hash is longer than a name"))
+    // The claims of a hot key share its partition, but spread over the leaves of its Merkle tree.
+    let free_bits = u16::MAX >> ring.partitions().trailing_zeros();
+    let [high, low, ..] = key.ring_hash().to_be_bytes();
+    let tag = u16::from_be_bytes([high, low]) & !free_bits | u16::from_be_bytes([hash[16], hash[17]]) & free_bits;
+    Key::claim(tag, hash.first_chunk().expect("the hash is longer than a name"))
 }

@@ -1,8 +1,8 @@
-use sloop_wire::limits::{MAX_KEY_BYTES, MAX_OPERATION_ID_BYTES, MAX_PARTITIONS};
+use sloop_wire::limits::{MAX_KEY_BYTES, MAX_OPERATION_ID_BYTES};
 use sloop_wire::message::{
     FieldChange, Precondition, QuorumReport, ReadResult, Sibling, WriteResult, revision_context,
 };
-use sloop_wire::ring::{Ring, ShardMap};
+use sloop_wire::ring::ShardMap;
 
 use super::*;
 
@@ -136,12 +136,12 @@ fn cluster_of_an_older_version_claims_nothing() {
 
 #[test]
 fn claim_is_in_the_partition_of_its_key_and_names_one_id() {
-    let ring = Ring::new(MAX_PARTITIONS);
+    let ring = Ring::new(1_024);
     let (long_key, long_id) = ("k".repeat(MAX_KEY_BYTES), "i".repeat(MAX_OPERATION_ID_BYTES));
     let pairs = [("ab", "c"), ("b", "ca"), ("a", "bc"), ("{a}b", "c"), ("{a}c", "c"), (&long_key, &long_id)];
     let claims = pairs.map(|(key, id)| {
         let key = Key::new(key).unwrap();
-        let claim = claim_key(&key, &OperationId::new(id).unwrap());
+        let claim = claim_key(ring, &key, &OperationId::new(id).unwrap());
         assert!(claim.is_claim() && claim.is_linearizable() && !key.is_claim());
         assert_eq!(ring.partition(&claim), ring.partition(&key));
         assert!(!Key::new([claim.as_bytes(), b"x"].concat()).unwrap().is_claim());

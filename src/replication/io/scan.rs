@@ -179,7 +179,9 @@ impl Scanner {
         mut versions: Arc<VersionSet>,
     ) -> ControlFlow<()> {
         if key.is_claim() {
-            return ControlFlow::Continue(());
+            // It takes no room on the page, but a scan of many claims must end too.
+            self.bytes += (key.as_bytes().len() + versions.bytes()) / READ_COST_DIVISOR;
+            return self.end_if_full(max_bytes, key);
         }
         let is_live = versions.with_values().next().is_some();
         if is_live && self.live >= max_live {

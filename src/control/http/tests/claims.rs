@@ -19,17 +19,17 @@ fn start(token: &'static str) -> TestServer {
     TestServer::with_node(NodeContext { snapshot: testing::fixed_snapshot(Arc::new(view)), ..node }, Some(token))
 }
 
-fn claim(key: &str, id: &str) -> Key {
-    claim_key(&Key::new(key).unwrap(), &OperationId::new(id).unwrap())
-}
-
 impl TestServer {
+    fn claim(&self, key: &str, id: &str) -> Key {
+        claim_key(self.node.ring, &Key::new(key).unwrap(), &OperationId::new(id).unwrap())
+    }
+
     async fn add(&self, key: &str, id: &str, body: &'static str) -> HttpResponse {
         self.send(Method::PATCH, &format!("/kv/{key}"), &[("idempotency-key", id)], body).await
     }
 
     async fn is_claimed(&self, key: &str, id: &str) -> bool {
-        let found = self.node.workers.request(KeyRequest::Get(Get::new(claim(key, id)))).await;
+        let found = self.node.workers.request(KeyRequest::Get(Get::new(self.claim(key, id)))).await;
         matches!(found.unwrap(), Reply::Read(found) if !found.siblings.is_empty())
     }
 }
@@ -65,7 +65,7 @@ async fn rejected_add_leaves_its_id_free() {
 async fn no_token_reaches_a_claim() {
     let server = start("root");
     server.add("k", "a", ADD).await;
-    let claim = claim("k", "a");
+    let claim = server.claim("k", "a");
     let name = percent_encode(claim.as_bytes(), NON_ALPHANUMERIC);
     for (method, path, body) in [
         (Method::GET, format!("/kv/{name}"), ""),

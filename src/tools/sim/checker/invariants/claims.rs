@@ -33,7 +33,7 @@ impl Invariant for Claims {
                     if !id.as_bytes().starts_with(HTTP_ID_PREFIX.as_bytes()) {
                         continue;
                     }
-                    let claim = claim_key(key, id);
+                    let claim = claim_key(model.ring, key, id);
                     let may_repeat = self.waived.contains(&claim) || model.may_shorten_leases;
                     let first = *self.applied.entry(claim).or_insert(version.dot);
                     if first != version.dot && !may_repeat {
@@ -87,7 +87,7 @@ mod tests {
         };
         assert_eq!([1, 1, 2].map(|actor| accepts(&mut claims, actor)), [true, true, false]);
 
-        let call = fixture.call(Request::Get(Get::new(claim_key(&key(), &id))));
+        let call = fixture.call(Request::Get(Get::new(claim_key(fixture.model.ring, &key(), &id))));
         claims.observe(&fixture.model, Instant(0), &Observation::Superseded { call: &call }).unwrap();
         assert!(accepts(&mut claims, 2));
     }

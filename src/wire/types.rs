@@ -179,7 +179,7 @@ fn ring_hash(key: &[u8]) -> u64 {
     let whole = seahash::hash(key);
     if is_claim(key) {
         let tag = u16::from_be_bytes([key[CLAIM_PREFIX.len()], key[CLAIM_PREFIX.len() + 1]]);
-        return u64::from(tag) << TAG_BITS.trailing_zeros() | whole & !TAG_BITS;
+        return (u64::from(tag) << TAG_BITS.trailing_zeros()) | (whole & !TAG_BITS);
     }
     match hash_tag(key) {
         Some(tag) => seahash::hash(tag) & TAG_BITS | whole & !TAG_BITS,

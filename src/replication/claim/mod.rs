@@ -263,7 +263,7 @@ impl ClaimedAdd {
     }
 
     /// Returns the put-if-absent of the claim. Its operation id is opaque, so that it depends on no clock, and a repeat
-    /// gets the same verdict. Unless it is `strict`, a [minority](crate::paxos) answers it as degraded.
+    /// gets the same verdict. Unless it is `strict`, a minority answers it as degraded.
     fn put_claim(&self, timeout_ms: u32, strict: bool) -> Request {
         let operation = OperationId::new(format!("claim {:x} {}", self.token, self.losses)).expect("a short id");
         let expiry = Some(Expiry::After(u64::try_from(DEDUP_WINDOW.as_millis()).expect("a short window")));
@@ -305,7 +305,7 @@ impl Step {
 pub fn claim_key(ring: Ring, key: &Key, operation: &OperationId) -> Key {
     let id = operation.as_bytes();
     let length = u8::try_from(id.len()).expect("an operation id is short");
-    let hash = sha256(&[&[length], id, key.as_bytes()].concat());
+    let hash = sha256(&[&[length][..], id, key.as_bytes()].concat());
     // The claims of a hot key share its partition, but spread over the leaves of its Merkle tree.
     let free_bits = u16::MAX >> ring.partitions().trailing_zeros();
     let [high, low, ..] = key.ring_hash().to_be_bytes();

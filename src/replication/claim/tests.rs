@@ -138,7 +138,7 @@ fn cluster_of_an_older_version_claims_nothing() {
 fn claim_is_in_the_partition_of_its_key_and_names_one_id() {
     let ring = Ring::new(1_024);
     let (long_key, long_id) = ("k".repeat(MAX_KEY_BYTES), "i".repeat(MAX_OPERATION_ID_BYTES));
-    let pairs = [("ab", "c"), ("b", "ca"), ("a", "bc"), ("{a}b", "c"), ("{a}c", "c"), (&long_key, &long_id)];
+    let pairs = [("ab", "c"), ("b", "ca"), ("a", "bc"), ("{a}b", "c"), ("{a}c", "c"), (&*long_key, &*long_id)];
     let claims = pairs.map(|(key, id)| {
         let key = Key::new(key).unwrap();
         let claim = claim_key(ring, &key, &OperationId::new(id).unwrap());
@@ -149,5 +149,5 @@ fn claim_is_in_the_partition_of_its_key_and_names_one_id() {
     });
     assert_eq!(std::collections::BTreeSet::from(claims.clone()).len(), pairs.len());
     // Stored claims depend on this format.
-    assert_eq!(hex::encode(claims[0].as_bytes()), "GOLDEN");
+    assert_eq!(hex::encode(claims[0].as_bytes()), "3dffd93d596f68ef16b6142fcb85b9e0222d72fdca7c67133c510d2b1402");
 }

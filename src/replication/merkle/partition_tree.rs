@@ -68,7 +68,7 @@ pub struct PartitionSummary {
     pub root: u64,
     /// Number of keys, including claims and those that hold only tombstones.
     pub keys: u64,
-    /// Number of [claims](crate::claim), all of which expire or are deleted.
+    /// Number of claims (docs/internals/claims.md), all of which expire or are deleted.
     pub claims: u64,
     /// Number of other keys that hold only tombstones.
     pub tombstones: u64,

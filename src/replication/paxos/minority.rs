@@ -1,4 +1,4 @@
-//! Tells a [claim](crate::claim) that it is in a minority, where its add has to do without it.
+//! Tells a claim (docs/internals/claims.md) that it is in a minority, where its add has to do without it.
 //!
 //! A node that has no link to a majority of a key's replicas may merely be cut off, or have just returned, while the
 //! same add is claimed elsewhere. It therefore sends the put of the claim to the other holders, even to fallbacks. One

@@ -106,8 +106,9 @@ impl HttpAdds {
         if number != attempt.calls || !std::mem::take(&mut attempt.is_waiting) {
             return;
         }
-        let is_claim = env.checker.model.calls[&CallId { client, number }].key().is_claim();
-        on_reply(env, CallId { client, number }, &outcome);
+        let caller = CallId { client, number };
+        let is_claim = env.checker.model.calls.get(&caller).is_some_and(|call| call.key().is_claim());
+        on_reply(env, caller, &outcome);
         // This is what a port makes of a worker that does not respond.
         let outcome = outcome.unwrap_or(Err(ServerError::QuorumNotMet { needed: 1, got: 0 }));
         if self.must_claim && is_claim && waives_claim(&outcome) {

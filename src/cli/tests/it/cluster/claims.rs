@@ -47,7 +47,7 @@ fn one_id_at_two_nodes_at_once_counts_once_and_leaves_no_trace() {
     assert_eq!(cluster.sum("sloop_expiring_keys"), 0.0);
     assert_eq!(Vec::from_iter(catch_up(&cluster, 0)), ["usage"]);
     let dump = cluster.sloop(0, &["dump"]).ok();
-    let keys = dump.lines().filter(|line| serde_json::from_str::<Value>(line).unwrap().get("values").is_some());
+    let keys = dump.lines().filter(|line| serde_json::from_str::<Value>(line).unwrap().get("siblings").is_some());
     assert_eq!(keys.count(), 1, "{dump}");
     assert_eq!(cluster.sloop(0, &["keys"]).ok(), "usage\n");
 }

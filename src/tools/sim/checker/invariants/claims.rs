@@ -54,7 +54,7 @@ impl Invariant for Claims {
     }
 
     fn record_coverage(&self, _: &Model, coverage: &mut Coverage) {
-        let checked = self.applied.keys().filter(|claim| !self.waived.contains(claim));
+        let checked = self.applied.keys().filter(|claim| !self.waived.contains(*claim));
         coverage.add_hits(CoveragePoint::CheckedClaimedAdd, checked.count());
         coverage.add_hits(CoveragePoint::WaivedClaim, self.waived.len());
     }

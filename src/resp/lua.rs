@@ -35,8 +35,8 @@ const MAX_CHECKS: u32 = 100_000;
 /// compares it with all others that have the same hash.
 const ELEMENTS_PER_CHECK: usize = 32;
 
-/// This much of the CPU time starts only when the rest is found to be over. A pause of a virtual machine can count as CPU
-/// time, and must not stop a small script.
+/// This much of the CPU time starts only when the rest is found to be over. A pause of a virtual machine can count as
+/// CPU time, and must not stop a small script.
 const LAST_SLICE: Duration = Duration::from_millis(1);
 
 /// The memory of one run, which also bounds the time of one instruction, and the size of a command or a reply.

@@ -38,7 +38,7 @@ static inline void sloop_on_allocation(lua_State *L, size_t size, int tag) {
 
 static Node *mainpositionfromnode(const Table *table, Node *node);
 
-/* Returns a bound on the steps for inserting the key of `entry`, which searches the chain of its position's occupant. */
+/* Bounds the steps for inserting the key of `entry`, which searches the chain of its position's occupant. */
 static inline size_t sloop_insertion_steps(const Table *table, Node *entry) {
   Node *node = mainpositionfromnode(table, entry);
   if (isempty(gval(node))) return 0;

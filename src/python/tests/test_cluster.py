@@ -1,5 +1,6 @@
 """Routing and failover, against four nodes of which three replicate each key."""
 
+import contextlib
 import os
 import signal
 import socket
@@ -7,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from harness import LIMIT, local_cluster, replicas_of, sees, wait_until
+from harness import LIMIT, Proxy, local_cluster, replicas_of, sees, wait_until
 from sloop import WriteMode
 from sloop._config import Address
 from sloop._hashing import core_of, partition_of
@@ -61,6 +62,20 @@ def test_unreachable_replicas_are_not_needed(connect, nodes, destinations, key, 
         for n in range(5):
             client.put(f"{key}:{n}", "1")
             assert destinations[f"{key}:{n}"][0] == "n1"
+
+
+def test_token_stays_in_a_tunnel(connect, nodes, destinations, key):
+    with contextlib.closing(Proxy(nodes["n1"])) as tunnel:
+        client = connect(tunnel.address, token="secret")
+        ring = client.ring()
+        # This client waits for its connections to other nodes, by when the first would have opened some too.
+        without_token = connect(tunnel.address)
+        names = [name for name in (f"{key}:{n}" for n in range(1000)) if "n1" not in ring.replicas_of(name)][:4]
+        for name in names:
+            client.get(name)
+            wait_for_route(without_token, destinations, name, targets(ring, name))
+            client.get(name)
+            assert destinations[name][0] == "n1"
 
 
 def test_killed_seed_loses_no_write(connect, nodes, destinations, key):

@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
+use std::net::TcpListener;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -202,8 +203,24 @@ fn errors_do_not_repeat_secrets() {
         "config check --join redis://:hunter2,hunter2@127.0.0.1:1",
         "redis://:hunter2@127.0.0.1:1",
     ] {
-        let finished = crate::command::sloop(&Vec::from_iter(line.split(' '))).run();
+        let finished = sloop(&Vec::from_iter(line.split(' '))).run();
         let error = &finished.expect_code(2).stderr;
         assert!(error.contains("***") && !error.contains("hunter2"), "{line}: {error}");
+    }
+}
+
+/// The node advertises the address of another program, as it seems to do from the far end of a tunnel.
+#[test]
+fn token_goes_only_to_the_given_loopback_address() {
+    for command in [&["keys"][..], &["bench", "--duration", "200ms"]] {
+        let other = TcpListener::bind("127.0.0.1:0").unwrap();
+        other.set_nonblocking(true).unwrap();
+        let advertised = other.local_addr().unwrap().to_string();
+        let node = NodeBuilder::new().start_with(&["--cores", "2", "--advertise", &advertised]);
+        node.run(&[command, &["--token", "secret"]].concat()).ok();
+        assert!(other.accept().is_err(), "{command:?} has dialed the advertised address");
+
+        node.run(command).ok();
+        assert!(other.accept().is_ok(), "without a token, {command:?} dials it");
     }
 }

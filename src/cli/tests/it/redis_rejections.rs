@@ -185,7 +185,7 @@ fn transaction_does_not_run_after_a_rejected_watch() {
 
 #[test]
 fn command_line_names_the_protocol_of_a_wrong_port() {
-    let node = start(&[]);
+    let (node, _) = start();
     for (address, protocol) in [(node.redis(), "speaks the Redis protocol"), (node.http, "speaks HTTP")] {
         for command in [&["get", "k"][..], &["bench"]] {
             let finished = sloop(&[command, &["--addr", &address.to_string()]].concat()).run();

@@ -283,7 +283,8 @@ pub(super) fn valid_http_requests() -> Vec<Vec<u8>> {
         b"GET /kv/a?r=1 HTTP/1.1\r\nHost: localhost\r\nX-Deadline-Ms: 1000\r\nAccept: application/octet-stream\r\n\r\n"
             .to_vec(),
         b"GET /debug/siblings/a HTTP/1.1\r\nHost: localhost\r\n\r\n".to_vec(),
-        b"GET /admin/anti-entropy/merkle-snapshot?startToken=-9&endToken=9&leafCount=16 HTTP/1.1\r\nHost: localhost\r\n\r\n"
+        b"GET /admin/anti-entropy/merkle-snapshot?startToken=-9&endToken=9&leafCount=16 HTTP/1.1\r\n\
+          Host: localhost\r\n\r\n"
             .to_vec(),
         b"GET /admin/info HTTP/1.1\r\nHost: localhost\r\n\r\nGET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n".to_vec(),
         b"GET /health/ready HTTP/1.0\r\nHost: localhost\r\nConnection: keep-alive\r\n\r\n".to_vec(),

@@ -1,26 +1,27 @@
 //! Batch reads and writes: many keys in few frames. A batch is not a transaction.
 //!
-//! The client groups the keys by replica and core, and splits each group into frames that a node accepts. If a key
-//! fails only because it was part of a batch (the node is overloaded, the batch arrived too late or the response is too
-//! large), or a write misses its quorum, the client retries it on its own. Each linearizable key is sent on its own,
-//! several at a time.
+//! The client groups the keys by replica and core, and splits each group into frames that a node accepts. A key that
+//! fails in its frame is retried on its own. Each linearizable key is sent on its own, several at a time.
 
 use std::collections::BTreeMap;
 use std::iter::zip;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use sloop_hedging::call::Input;
+use sloop_hedging::failure::{Cause, Failure};
 use sloop_wire::limits::MAX_BATCH_KEYS;
-use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Reply, Request, ServerError, WriteResult};
+use sloop_wire::message::{ClientRequest, ClientResponse, Reply, Request, WriteResult};
 use sloop_wire::request::{AGE_BYTES, MAX_BATCH_BYTES, SEND_TIME_BYTES, request_bytes};
 use tokio::task::JoinSet;
+use tracing::Instrument;
 
 use super::client::Client;
-use super::error::{Error, Result, is_quorum_error};
+use super::driver::Driver;
+use super::error::{Error, Result};
+use super::execute::{into_reply, span};
 use super::operation::{Entry, Operation};
 use super::patch::Patch;
-use super::retry::{Attempts, into_reply};
 use super::ring::Target;
 use super::runs::Runs;
 
@@ -115,7 +116,7 @@ impl Client {
 
     /// Groups the requests, sorts each group by key, and pairs each request with its original index.
     fn group(&self, requests: Vec<Request>) -> BTreeMap<Group, Vec<(usize, Request)>> {
-        let table = Arc::clone(&self.shared.table.borrow());
+        let table = self.table();
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (index, request) in requests.into_iter().enumerate() {
             let group = match request.key() {
@@ -161,60 +162,48 @@ impl Client {
     async fn request_round(&self, requests: Vec<Request>) -> Vec<Result<Reply>> {
         let mut replies = Vec::with_capacity(requests.len());
         for batch in split_into_batches(requests.into_iter().map(|request| self.with_operation_id(request)).collect()) {
-            let mut attempts = Attempts::default();
-            match self.request_batch(batch.clone(), &mut attempts).await {
-                Ok(outcomes) => replies.extend(self.retry_failed(batch, outcomes, &attempts).await),
-                Err(error) => replies.extend(batch.iter().map(|_| Err(error.clone()))),
+            let batch = ClientRequest::Batch(batch);
+            match self.request_batch(&batch).instrument(span(&batch)).await {
+                Ok(results) => replies.extend(results),
+                Err(error) => replies.extend(batch.requests().iter().map(|_| Err(error.clone()))),
             }
         }
         replies
     }
 
-    async fn request_batch(&self, batch: Vec<Request>, attempts: &mut Attempts) -> Result<Vec<Outcome>> {
-        let count = batch.len();
-        match self.execute_after(&ClientRequest::Batch(batch), attempts, None).await? {
-            ClientResponse::Batch(outcomes) if outcomes.len() == count => Ok(outcomes),
-            ClientResponse::Single(Err(error)) => Err(error.into()),
-            other => Err(Error::unexpected("a batch", &other)),
-        }
-    }
-
-    /// Returns the replies to a batch after retries. The writes that have missed their quorum are retried concurrently,
-    /// since each may have to try several nodes. The other requests take turns, which spares an overloaded node.
-    async fn retry_failed(
-        &self,
-        batch: Vec<Request>,
-        outcomes: Vec<Outcome>,
-        attempts: &Attempts,
-    ) -> Vec<Result<Reply>> {
-        let mut replies = Vec::with_capacity(batch.len());
-        let mut missed = Vec::new();
-        for (index, (request, outcome)) in zip(batch, outcomes).enumerate() {
-            match outcome {
-                Err(error) if request.is_write() && is_quorum_error(&error) => {
-                    replies.push(Err(error.clone().into()));
-                    missed.push(async move {
-                        let request = ClientRequest::Single(request);
-                        (index, into_reply(self.execute_after(&request, &mut attempts.clone(), Some(error)).await))
-                    });
+    /// Sends one frame, and continues the call of each request that has failed in it. Those that a busy node has shed
+    /// take turns. The others run concurrently, since each may have to try several nodes.
+    async fn request_batch(&self, batch: &ClientRequest) -> Result<Vec<Result<Reply>>> {
+        let mut driver = Driver::new(self, batch, None);
+        let outcomes = match driver.run(Input::Start).await? {
+            ClientResponse::Batch(outcomes) if outcomes.len() == batch.requests().len() => outcomes,
+            other => return Err(Error::unexpected("a batch", &other)),
+        };
+        let driver = &driver;
+        let mut replies = Vec::with_capacity(outcomes.len());
+        let mut concurrent = Vec::new();
+        for (index, (request, outcome)) in zip(batch.requests(), outcomes).enumerate() {
+            let error = match outcome {
+                Ok(reply) => {
+                    replies.push(Ok(reply));
+                    continue;
                 }
-                outcome => replies.push(self.retry_individually(request, outcome, attempts).await),
+                Err(error) => error,
+            };
+            replies.push(Err(error.clone().into()));
+            let is_shed = matches!(Failure::of(&error).cause, Cause::Overloaded(_) | Cause::Late | Cause::TooLarge);
+            let request = ClientRequest::Single(request.clone());
+            let alone = async move { (index, into_reply(driver.continue_alone(&request, error).await)) };
+            if is_shed {
+                replies[index] = alone.await.1;
+            } else {
+                concurrent.push(alone);
             }
         }
-        for (index, reply) in join_all(missed).await {
+        for (index, reply) in join_all(concurrent).await {
             replies[index] = reply;
         }
-        replies
-    }
-
-    /// Retries a request individually if it failed only because it was part of a batch.
-    async fn retry_individually(&self, request: Request, outcome: Outcome, attempts: &Attempts) -> Result<Reply> {
-        match outcome {
-            Err(ServerError::Overloaded { .. } | ServerError::ShuttingDown | ServerError::TooLate { .. }) => {}
-            Err(ServerError::ReplyTooLarge { .. }) if !request.is_write() => {}
-            outcome => return outcome.map_err(|error| attempts.write_error(error.into())),
-        }
-        into_reply(self.execute_after(&ClientRequest::Single(request), &mut attempts.clone(), None).await)
+        Ok(replies)
     }
 }
 
@@ -240,32 +229,12 @@ fn split_into_batches(requests: Vec<Request>) -> Vec<Vec<Request>> {
 #[cfg(test)]
 mod tests {
     use bytes::BytesMut;
-    use sloop_testkit::{Fault, TestNode};
     use sloop_wire::CorrelationId;
     use sloop_wire::message::{Put, RequestOptions, SendTime, WriteMode};
     use sloop_wire::request::encode_request;
     use sloop_wire::types::{Key, Value};
 
     use super::*;
-
-    #[tokio::test]
-    async fn failed_key_reports_earlier_attempt_of_its_batch() {
-        sloop_testkit::ignore_stalls();
-        let node = TestNode::start().await.unwrap();
-        let client = Client::connect(node.addr()).await.unwrap();
-        let put = client.with_operation_id(client.put("k", "v").request.unwrap().1);
-        let mut attempts = Attempts::default();
-        node.inject(Fault::DropResponse).await;
-        client.request_batch(vec![put.clone()], &mut attempts).await.unwrap();
-
-        node.inject(Fault::Reject(ServerError::DiskFull)).await;
-        for error in [ServerError::ShuttingDown, ServerError::DiskFull] {
-            let result = client.retry_individually(put.clone(), Err(error.clone()), &attempts).await;
-            assert!(result.unwrap_err().may_have_written(), "{error}");
-        }
-        let first_attempt = client.retry_individually(put, Err(ServerError::DiskFull), &Attempts::default()).await;
-        assert!(!first_attempt.unwrap_err().may_have_written());
-    }
 
     #[test]
     fn retried_batch_fits_in_frame() {

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
+use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{
     ClientRequest, ClientResponse, NodeInfo, Reply, Request, RingNode, ServerError, VersionList,
 };
@@ -16,7 +17,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use super::config::{ClientConfig, IntoAddrs};
 use super::connection::{self, MAX_QUEUED_REQUESTS};
 use super::error::{Error, Result};
-use super::hedge::Hedger;
+use super::hedge::SharedHedger;
 use super::pool::Pool;
 use super::reach::Reach;
 use super::ring::{Topology, is_unroutable};
@@ -45,7 +46,7 @@ pub(super) struct Shared {
     pub(super) backlog: Semaphore,
     pub(super) table: watch::Receiver<Arc<RoutingTable>>,
     pub(super) commands: mpsc::Sender<PoolCommand>,
-    pub(super) hedger: Arc<Hedger>,
+    pub(super) hedger: Arc<SharedHedger>,
 }
 
 /// The versions of a key on one of its replicas.
@@ -79,7 +80,7 @@ impl ClientConfig {
         let (commands, command_receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let (published, table) = watch::channel(Arc::default());
         tokio::spawn(Pool::new(self.clone(), connection, command_receiver, published).run());
-        let hedger = Arc::new(Hedger::new(self.hedge_percent));
+        let hedger = Arc::new(SharedHedger::new(self.hedge_percent));
         let backlog = Semaphore::new(MAX_BACKLOG);
         let shared = Shared { config: self, ids, writers, lock_waiters, backlog, table, commands, hedger };
         Ok(Client { shared: Arc::new(shared) })
@@ -219,6 +220,15 @@ impl Client {
     pub async fn down_nodes(&self) -> Result<Vec<String>> {
         let nodes = self.fetch_topology().await?.nodes;
         Ok(nodes.into_iter().filter(|node| !node.is_up).map(|node| node.name).collect())
+    }
+
+    /// Returns the request's own timeout, or else the configured default.
+    pub(super) fn timeout_for(&self, request: &ClientRequest) -> Duration {
+        let timeout = match request.requests().first().map_or(0, |request| request.options().timeout_ms) {
+            0 => self.shared.config.deadline,
+            timeout_ms => Duration::from_millis(timeout_ms.into()),
+        };
+        timeout.min(MAX_TIMEOUT)
     }
 
     /// Fetches the current ring from a node, bypassing the cached copy.

@@ -7,13 +7,7 @@ use std::time::Duration;
 use sloop_wire::CorrelationId;
 use sloop_wire::transfer::Transfer;
 use sloop_wire::types::Instant as Micros;
-use tokio::time::{Instant, timeout_at};
-
-/// Requests and responses above this size may need noticeable time to cross a slow link.
-pub(super) const LARGE_FRAME_BYTES: usize = 16 * 1024;
-
-/// Minimum interval at which a timeout checks whether a transfer is still extending it.
-const MIN_RECHECK_INTERVAL: Duration = Duration::from_millis(5);
+use tokio::time::Instant;
 
 /// A connection's clock, which stands still while a transfer is making progress.
 #[derive(Debug)]
@@ -95,25 +89,5 @@ impl TransferClock {
 impl TransferTimer {
     pub(super) fn elapsed(&self) -> Duration {
         self.clock.transfer_time().saturating_sub(self.baseline)
-    }
-}
-
-/// Waits for `future` until `deadline`, which is postponed by `transfer_time()`. Returns `None` if it times out.
-pub(super) async fn timeout_excluding<T>(
-    deadline: Instant,
-    transfer_time: impl Fn() -> Duration,
-    mut future: impl Future<Output = T> + Unpin,
-) -> Option<T> {
-    let mut wake_at = deadline;
-    loop {
-        if let Ok(output) = timeout_at(wake_at, &mut future).await {
-            return Some(output);
-        }
-        let now = Instant::now();
-        let postponed = deadline + transfer_time();
-        if postponed <= now {
-            return None;
-        }
-        wake_at = postponed.max(now + MIN_RECHECK_INTERVAL);
     }
 }

@@ -20,8 +20,8 @@ use sloop_wire::handshake::{
 use sloop_wire::message::VersionLimit;
 use sloop_wire::message::{ClientRequest, ClientResponse, Patch, Put, Request, ServerError, WriteMode};
 use sloop_wire::request::request_bytes;
-use sloop_wire::timeouts::{BYPASS_DELAY, MAX_SILENCE, PING_INTERVAL};
-use sloop_wire::transfer::{is_progress, partial_frame};
+use sloop_wire::timeouts::{BYPASS_DELAY, MAX_SILENCE, PATCH_PING_TIMEOUT, PING_INTERVAL};
+use sloop_wire::transfer::{LARGE_FRAME_BYTES, is_progress, partial_frame};
 use sloop_wire::types::{ClusterId, CoreId, Instant as Micros, Key, NodeId};
 use sloop_wire::{CorrelationId, DecodeError, Frame, decode_response, encode_request, next_frame, reserve_frame};
 use socket2::{SockRef, TcpKeepalive};
@@ -31,7 +31,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::{debug, warn};
 
-use super::clock::{LARGE_FRAME_BYTES, TransferClock};
+use super::clock::TransferClock;
 use super::config::ClientConfig;
 use super::error::{Error, Result};
 use super::failover::{is_unreachable, race, resolve};
@@ -49,9 +49,6 @@ const MAX_WRITE_BUFFER_BYTES: usize = 256 * 1024;
 
 /// How long past a request's deadline the client waits for the response before it closes the connection.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
-
-/// How long a silent node has to answer a ping while it holds a patch, which cannot be sent to another node.
-const PATCH_PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval between measurements of the round-trip time on a connection that is in use, once they agree.
 const SETTLED_SAMPLE_INTERVAL: Duration = Duration::from_secs(3);
@@ -73,7 +70,8 @@ pub(super) struct QueuedRequest {
 /// The part of a connection's state that is shared with the routing table.
 #[derive(Debug, Default)]
 pub(super) struct SharedConnectionState {
-    pub node: Option<NodeId>,
+    /// Whether the node has [`Features::NOT_FOUND`].
+    pub reports_not_found: bool,
     /// The node's index in [`ClientConfig::nodes`], if it is a seed node.
     pub seed_index: Option<usize>,
     /// The address at which the client reached the node.
@@ -249,7 +247,7 @@ async fn connect_to_resolved(
     debug!(node = address, name = welcome.node, core = welcome.core.0, "connected");
     let (reader, writer) = stream.into_split();
     let remote = Arc::new(SharedConnectionState {
-        node: Some(NodeId::from_name(&welcome.node)),
+        reports_not_found: welcome.features.contains(Features::NOT_FOUND),
         seed_index,
         address,
         ..SharedConnectionState::default()

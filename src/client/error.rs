@@ -140,15 +140,3 @@ impl From<LengthError> for Error {
         Error::Server(error.into())
     }
 }
-
-/// Returns whether the coordinator reached too few replicas. It may be cut off by a network partition, so another node
-/// may succeed.
-pub(super) fn is_quorum_error(error: &ServerError) -> bool {
-    matches!(
-        error,
-        ServerError::QuorumNotMet { .. }
-            | ServerError::NoMajority { .. }
-            | ServerError::TooStale { .. }
-            | ServerError::BehindContext { .. }
-    )
-}

@@ -18,11 +18,12 @@ mod routing;
 mod pool;
 #[expect(clippy::disallowed_types, reason = "shared between threads, and nothing blocks while the lock is held")]
 mod writers;
-mod client;
 #[expect(clippy::disallowed_types, reason = "shared between threads, and nothing blocks while the lock is held")]
 mod hedge;
-mod retry;
-mod search;
+mod client;
+mod nodes;
+mod driver;
+mod execute;
 mod operation;
 mod patch;
 mod update;

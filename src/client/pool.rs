@@ -65,7 +65,7 @@ pub(super) struct Pool {
     /// Nodes that had no room for a connection to a particular core, and when one may be requested again.
     full_nodes: BTreeMap<NodeId, Instant>,
     /// Requests that are waiting for any connection to open.
-    waiting_requests: Vec<oneshot::Sender<Result<ConnectionHandle>>>,
+    waiting_requests: Vec<oneshot::Sender<Result<(NodeId, ConnectionHandle)>>>,
     is_discovering: bool,
     searches: Vec<Search>,
     /// Until this time, searches wait for the connections that are being opened.
@@ -195,7 +195,7 @@ impl Pool {
     fn advance_searches(&mut self) -> bool {
         for mut search in std::mem::take(&mut self.searches) {
             let Search { key, tried, dialed, done } = &mut search;
-            if done.is_closed() || self.table.untried_replica(key, tried).is_some() {
+            if done.is_closed() || self.table.has_untried_replica(key, tried) {
                 continue;
             }
             let replicas = self.table.untried_replicas(key, tried);
@@ -368,11 +368,11 @@ impl Pool {
 
     /// Hands an open connection to the waiting requests.
     fn dispatch_waiting(&mut self) {
-        let Some(handle) = self.usable_connections().next().map(|(_, handle)| handle.clone()) else {
+        let Some(route) = self.usable_connections().next().map(|(to, handle)| (to.node, handle.clone())) else {
             return;
         };
         for responder in self.waiting_requests.drain(..) {
-            let _ = responder.send(Ok(handle.clone()));
+            let _ = responder.send(Ok(route.clone()));
         }
     }
 

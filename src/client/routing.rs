@@ -6,17 +6,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use sloop_hedging::call::Route;
 use sloop_hedging::distance::with_jitter;
-use sloop_wire::message::{ClientRequest, Request};
+use sloop_hedging::hedger::Nodes;
+use sloop_wire::message::{ClientRequest, ClientResponse, Request, ServerError};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Key, NodeId};
 use smallvec::SmallVec;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::connection::{QueuedRequest, SharedConnectionState, needs_proposer};
-use super::error::Result;
+use super::error::{Error, Result};
 use super::ring::{Target, Topology};
 
 /// Number of attempts per connection. A node accepts a few more requests, which leaves room for hedges and pings.
@@ -52,7 +55,7 @@ pub(super) enum PoolCommand {
     /// Refresh the ring, because a node is suspect.
     RefreshRing,
     /// Connect to any node, and return the connection.
-    ConnectAny(oneshot::Sender<Result<ConnectionHandle>>),
+    ConnectAny(oneshot::Sender<Result<(NodeId, ConnectionHandle)>>),
     /// Connect to another node if the client is connected only to this one, which is slow or cannot reach a quorum.
     FailOver(NodeId),
     /// Connect to the nodes that a request has not tried yet.
@@ -181,19 +184,19 @@ impl RoutingTable {
         open.min_by_key(|handle| handle.is_suspect())
     }
 
-    /// Returns whether there is a usable connection to any node outside `nodes`.
-    pub(super) fn has_other_than(&self, nodes: &[NodeId]) -> bool {
-        self.connections.iter().any(|(target, handle)| !nodes.contains(&target.node) && handle.is_usable())
-    }
-
-    /// Returns the replicas of a request's partition that are up, or nothing if the ring is not known yet.
-    pub(super) fn replicas(&self, request: &ClientRequest) -> impl Iterator<Item = NodeId> {
-        self.routing_partition(request)
-            .into_iter()
-            .flat_map(|(topology, partition)| {
-                topology.replicas(partition).filter(|replica| topology.is_up(replica.node))
-            })
-            .map(|replica| replica.node)
+    /// Returns what a call needs to know about the nodes for a request, which must not use those in `outside`.
+    pub(super) fn describe_route(&self, request: &ClientRequest, outside: &[NodeId]) -> Route {
+        let mut live_replicas = Nodes::new();
+        if let Some((topology, partition)) = self.routing_partition(request) {
+            let replicas = topology.replicas(partition).map(|replica| replica.node);
+            live_replicas.extend(replicas.filter(|node| topology.is_up(*node) && !outside.contains(node)));
+        }
+        Route {
+            live_replicas,
+            replication_factor: self.topology.as_ref().map(|topology| topology.replication_factor),
+            network_time: self.network_time(request, outside),
+            may_seek_majority: self.may_seek_majority(request),
+        }
     }
 
     /// Returns the partition by which a request is routed. A batch is routed by its first key, since all its keys share
@@ -230,7 +233,10 @@ impl RoutingTable {
 /// The choice of a coordinator after one has missed its quorum.
 impl RoutingTable {
     /// Returns whether a request may look for a majority. A local quorum does not, since it must stay in its region.
-    pub(super) fn may_seek_majority(&self, request: &ClientRequest) -> bool {
+    fn may_seek_majority(&self, request: &ClientRequest) -> bool {
+        if request.keys().next().is_none_or(Key::is_linearizable) {
+            return false;
+        }
         let mut requests = request.requests().iter();
         match &self.topology {
             Some(topology) => topology.replication_factor > 1 && !requests.any(|request| topology.is_local(request)),
@@ -244,33 +250,44 @@ impl RoutingTable {
         topology.replicas(topology.ring.partition(key)).filter(|replica| !tried.contains(&replica.node)).collect()
     }
 
-    /// Returns the best connected replica of a key outside `tried`.
-    pub(super) fn untried_replica(&self, key: &Key, tried: &[NodeId]) -> Option<NodeId> {
-        let replicas = self.untried_replicas(key, tried).into_iter().map(|replica| replica.node);
-        self.best_connected(replicas)
+    /// Returns whether a replica of a key outside `tried` has a usable connection.
+    pub(super) fn has_untried_replica(&self, key: &Key, tried: &[NodeId]) -> bool {
+        let replicas = self.untried_replicas(key, tried);
+        replicas.iter().any(|replica| self.connections_to(replica.node).any(ConnectionHandle::is_usable))
     }
 
-    /// Returns a node that may reach the replicas which the client does not. At most N nodes are tried in all.
-    pub(super) fn untried_forwarder(&self, key: &Key, tried: &[NodeId]) -> Option<NodeId> {
-        if let Some(topology) = &self.topology
-            && (tried.len() >= topology.replication_factor || self.untried_replicas(key, tried).is_empty())
-        {
-            return None;
-        }
-        self.best_connected(self.connections.keys().map(|target| target.node).filter(|node| !tried.contains(node)))
-    }
-
-    fn best_connected(&self, nodes: impl Iterator<Item = NodeId>) -> Option<NodeId> {
-        let usable =
-            nodes.filter_map(|node| Some((node, self.connections_to(node).find(|handle| handle.is_usable())?)));
-        let is_down = |node| self.topology.as_ref().is_some_and(|topology| !topology.is_up(node));
-        usable.min_by_key(|(node, handle)| (is_down(*node), handle.rtt())).map(|(node, _)| node)
+    /// Returns the nodes with a usable connection: the live ones first, then the nearest, and then in the order of
+    /// `replicas`.
+    pub(super) fn connected_nodes(&self, replicas: &[NodeId]) -> Nodes {
+        let usable = self.connections.iter().filter(|(_, handle)| handle.is_usable());
+        let mut nodes = Vec::from_iter(usable.map(|(target, handle)| (target.node, handle.rtt())));
+        nodes.dedup_by_key(|(node, _)| *node);
+        nodes.sort_by_key(|&(node, rtt)| {
+            let is_down = self.topology.as_ref().is_some_and(|topology| !topology.is_up(node));
+            (is_down, rtt, replicas.iter().position(|replica| *replica == node))
+        });
+        nodes.into_iter().map(|(node, _)| node).collect()
     }
 }
 
 impl ConnectionHandle {
     pub(super) fn new(requests: mpsc::Sender<QueuedRequest>, remote: Arc<SharedConnectionState>) -> ConnectionHandle {
         ConnectionHandle { requests, remote, slots: Arc::new(Semaphore::new(SLOTS)) }
+    }
+
+    /// Queues a request, and returns the receiver of its response. The caller waits for at most `timeout`.
+    pub(super) fn submit(
+        &self,
+        request: ClientRequest,
+        timeout: Duration,
+    ) -> oneshot::Receiver<Result<ClientResponse>> {
+        let (responder, response) = oneshot::channel();
+        let _ = match self.requests.try_send(QueuedRequest { request, timeout, responder }) {
+            Ok(()) => Ok(()),
+            Err(TrySendError::Closed(queued)) => queued.responder.send(Err(Error::disconnected(false))),
+            Err(TrySendError::Full(queued)) => queued.responder.send(Err(ServerError::overloaded(None).into())),
+        };
+        response
     }
 
     pub(super) fn is_suspect(&self) -> bool {
@@ -281,7 +298,7 @@ impl ConnectionHandle {
         Duration::from_millis(self.remote.rtt_ms.load(Ordering::Relaxed).into())
     }
 
-    fn is_usable(&self) -> bool {
+    pub(super) fn is_usable(&self) -> bool {
         !self.requests.is_closed() && !self.is_suspect()
     }
 }

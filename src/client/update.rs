@@ -223,7 +223,8 @@ impl Operation<Entry> {
                 written => return Ok(Some(written?)),
             }
             conflicts = conflicts.saturating_add(1);
-            sleep(self.client.with_jitter(CONFLICT_BACKOFF.delay(conflicts))).await;
+            // The jitter keeps clients that have failed together from retrying together.
+            sleep(CONFLICT_BACKOFF.delay(conflicts).mul_f64(1.0 + self.client.shared.ids.random_fraction())).await;
         }
     }
 

@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use sloop_wire::message::OperationNumber;
+use sloop_wire::message::{OperationNumber, Outcome, Reply, ServerError};
+use sloop_wire::timeouts::MAX_FAILOVER_DELAY;
 use sloop_wire::types::{Key, OperationId};
 use tokio::time::Instant;
 
@@ -65,7 +66,7 @@ impl Writers {
     }
 
     /// Corrects the estimate if a node has reported a very different cluster time, in microseconds.
-    pub(super) fn on_cluster_time(&self, cluster_time: u64) {
+    fn on_cluster_time(&self, cluster_time: u64) {
         let mut state = self.state();
         if state.now().abs_diff(cluster_time) <= MAX_SKEW {
             return;
@@ -80,7 +81,7 @@ impl Writers {
 
     /// Advances the estimate beyond the numbers that a key has forgotten, and those that a busy key will forget during
     /// the next `round_trip`.
-    pub(super) fn on_forgotten(&self, forgotten: u64, round_trip: Duration) {
+    fn on_forgotten(&self, forgotten: u64, round_trip: Duration) {
         let mut state = self.state();
         let now = state.now().max(forgotten.saturating_add(micros(round_trip) + 1));
         state.set_time(now);
@@ -108,6 +109,21 @@ impl Writer {
         let mut state = self.writers.state();
         state.last = state.last.saturating_add(1).max(state.now());
         OperationNumber { writer: state.first.wrapping_add(self.slot.into()), number: state.last }.into()
+    }
+
+    /// Corrects the estimate of the cluster time from the outcome of an attempt, which has taken `round_trip`.
+    pub(super) fn learn_time(&self, outcome: &Outcome, round_trip: Duration) {
+        let time = match outcome {
+            Err(ServerError::OperationTooOld { forgotten, now, is_retry: false }) => {
+                return self.writers.on_forgotten(*forgotten.max(now), round_trip.min(MAX_FAILOVER_DELAY));
+            }
+            Err(ServerError::OperationAhead { now, .. }) => *now,
+            Ok(Reply::Write(written)) if !written.deduplicated => written.written_at.0.saturating_mul(1_000),
+            // A new revision is the cluster time, unless the key's previous revision was higher.
+            Ok(Reply::Edit(edited)) if edited.applied && !edited.deduplicated && edited.revision > 0 => edited.revision,
+            _ => return,
+        };
+        self.writers.on_cluster_time(time);
     }
 }
 

@@ -1,8 +1,9 @@
-//! Replica selection and request hedging (speculative retry), shared by the client and the coordinator.
+//! Replica selection, failover and request hedging (speculative retry), shared by the client and the coordinator.
 //!
 //! [`peers`] tracks the latency and health of each replica, which decide where a request goes and when it is hedged.
-//! [`distance`] tells how far away a replica is, and [`budget`] caps the extra load that hedges cause. [`attempts`]
-//! has the rules for the attempts of a client's write. None of them reads a clock or does any I/O.
+//! [`distance`] tells how far away a replica is, and [`budget`] caps the extra load that hedges cause. [`call`] decides
+//! every attempt of a client's request, from its [`failure`]s and what the [`hedger`] knows about slow nodes. None of
+//! them reads a clock or does any I/O.
 //!
 //! Source: Dean and Barroso, "The Tail at Scale" (CACM, 2013), on hedged requests.
 
@@ -10,7 +11,9 @@ pub mod distance;
 pub mod peers;
 mod latency;
 pub mod budget;
-pub mod attempts;
+pub mod failure;
+pub mod hedger;
+pub mod call;
 
 use std::time::Duration;
 

@@ -101,7 +101,9 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
         ServerError::InvalidCursor { .. } => (50, 0, 0),
         ServerError::CursorExpired => (51, 0, 0),
         ServerError::ChangesDisabled { .. } => (52, 0, 0),
-        ServerError::Overloaded { retry_after_ms, .. } => (100, retry_after_ms.into(), 0),
+        ServerError::Overloaded { retry_after_ms, cause } => {
+            (100, retry_after_ms.into(), cause.map_or(0, Refusal::number))
+        }
         ServerError::DiskFull => (101, 0, 0),
         ServerError::ShuttingDown => (102, 0, 0),
         ServerError::TooManyConnections { open, max } => (103, open.into(), max.into()),
@@ -118,6 +120,7 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
         ServerError::Unreadable { .. } => (202, 0, 0),
         ServerError::ReplyTooLarge { bytes, max } => (203, bytes, max),
         ServerError::ResultLost => (205, 0, 0),
+        ServerError::PatchNotFound { needed } => (207, needed.into(), 0),
         ServerError::Other { code, first, second, .. } => (code, first, second),
     }
 }
@@ -178,7 +181,7 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         50 => ServerError::InvalidCursor { reason: text },
         51 => ServerError::CursorExpired,
         52 => ServerError::ChangesDisabled { reason: text },
-        100 => ServerError::Overloaded { retry_after_ms: checked_narrow(first)?, cause: Refusal::from_message(&text) },
+        100 => ServerError::Overloaded { retry_after_ms: checked_narrow(first)?, cause: Refusal::from_number(second) },
         101 => ServerError::DiskFull,
         102 => ServerError::ShuttingDown,
         103 => ServerError::TooManyConnections { open: checked_narrow(first)?, max: checked_narrow(second)? },
@@ -196,6 +199,7 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         202 => ServerError::Unreadable { reason: text },
         203 => ServerError::ReplyTooLarge { bytes: first, max: second },
         205 => ServerError::ResultLost,
+        207 => ServerError::PatchNotFound { needed: checked_narrow(first)? },
         code => ServerError::Other { code, first, second, text },
     })
 }

@@ -88,6 +88,11 @@ impl Features {
     pub const COPIES: Features = Features(128);
     /// Patches of linearizable keys, and writes on condition that a key has a value.
     pub const HASHES: Features = Features(256);
+    /// [`ServerError::PatchNotFound`] in reply to a lookup.
+    pub const NOT_FOUND: Features = Features(512);
+    /// The features with which a client can decode every reply.
+    pub const ALL_REPLIES: Features =
+        Features(Features::FIELDS.0 | Features::KEY_TTL.0 | Features::COPIES.0 | Features::NOT_FOUND.0);
     /// All features of a client's connection.
     pub const CLIENT: Features = Features(
         Features::PROGRESS.0
@@ -97,7 +102,8 @@ impl Features {
             | Features::LOOKUP.0
             | Features::LISTED_VALUES.0
             | Features::COPIES.0
-            | Features::HASHES.0,
+            | Features::HASHES.0
+            | Features::NOT_FOUND.0,
     );
 
     /// Returns the features that both sides have.
@@ -127,6 +133,11 @@ impl Features {
     }
 
     fn substitute(self, outcome: &Outcome) -> Option<Outcome> {
+        if let Err(error @ ServerError::PatchNotFound { .. }) = outcome
+            && !self.contains(Features::NOT_FOUND)
+        {
+            return Some(Err(error.clone().without_not_found()));
+        }
         let (what, feature) = match outcome.as_ref().ok()? {
             reply if !self.contains(Features::FIELDS) && reply.has_fields() => ("fields", Features::FIELDS),
             Reply::Read(found) if !self.contains(Features::KEY_TTL) && found.fields_expire_at.is_some() => {
@@ -446,6 +457,10 @@ mod tests {
         let replies = [read(None, None), read(Some("a"), None), read(Some("a"), Some(WallTime(2)))];
         let batch = ClientResponse::Batch(replies.to_vec());
         assert_eq!(Features::CLIENT.replace_unreadable(&batch), None);
+        let not_found = ClientResponse::Single(Err(ServerError::PatchNotFound { needed: 2 }));
+        let missed_quorum = ClientResponse::Single(Err(ServerError::QuorumNotMet { needed: 2, got: 0 }));
+        assert_eq!(Features::CLIENT.replace_unreadable(&not_found), None);
+        assert_eq!(Features::LOOKUP.replace_unreadable(&not_found), Some(missed_quorum));
         assert_eq!(Features::default().replace_unreadable(&ClientResponse::Single(read(None, None))), None);
 
         for (features, readable, missing) in [(Features::default(), 1, "feature 4"), (Features::FIELDS, 2, "feature 8")]

@@ -2,7 +2,7 @@
 //!
 //! They derive from the six base values below. **To fail over twice as fast, halve all six**, and the rest follows,
 //! except for the round trips in [`DIAL_TIMEOUT`]. If you change only some, the assertions at the end show which others
-//! must change too. The Python client has timeouts of its own.
+//! must change too. The Python client has copies of some.
 //!
 //! | Failure | Noticed after | Base value |
 //! |---|---|---|
@@ -79,6 +79,9 @@ pub const HINT_REPORT_LIFETIME: Duration = HINT_POLL_INTERVAL.saturating_mul(3);
 
 /// How long others are preferred to a peer that has timed out or been bypassed, before it gets another chance.
 pub const PEER_COOLDOWN: Duration = PEER_REQUEST_TIMEOUT.saturating_mul(5);
+
+/// How long a client gives a silent node to answer a ping while it holds a patch, which cannot go to another node.
+pub const PATCH_PING_TIMEOUT: Duration = PEER_REQUEST_TIMEOUT;
 
 /// Timeout of a client's own requests: for the ring, and to find out whether a node that it avoids has recovered.
 pub const CLIENT_PROBE_TIMEOUT: Duration = STRAGGLER_TIMEOUT.saturating_mul(2);

@@ -13,6 +13,9 @@ use bytes::{BufMut, BytesMut};
 use crate::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, put_frame};
 use crate::types::Instant;
 
+/// Requests and responses above this size may need noticeable time to cross a slow link.
+pub const LARGE_FRAME_BYTES: usize = 16 * 1024;
+
 /// The frame kind of a progress report. It has no body, and its id is that of the request.
 const PROGRESS: u8 = 0x8c;
 

@@ -9,7 +9,7 @@ use sloop_wire::message::describe_failed_write;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::retry::RETRY_DELAY;
-use super::run::{client_config, explain_connect_error};
+use super::run::{client_config, explain_connect_error, server_error};
 use crate::command::{CliError, block_on, print_stderr};
 use crate::format::key;
 use crate::options::{ClientArgs, parse_duration_arg, tls_error};
@@ -169,7 +169,7 @@ async fn acquire(
         }
         (Err(error), None) => {
             let message = format!("cannot acquire the lock {key}: {error}");
-            Err(CliError::failure(describe_failed_write(&message, error.may_have_written())))
+            Err(CliError::failure(describe_failed_write(&message, server_error(&error), error.may_have_written())))
         }
     }
 }

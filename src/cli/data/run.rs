@@ -45,7 +45,7 @@ pub(crate) fn run_write<C, F: Future<Output = Result<CommandResult, CliError>>>(
 ) -> Result<CommandOutput, CliError> {
     let explain = |error| {
         let error = explain_connect_error(error);
-        CliError { message: describe_failed_write(&error.message, false), ..error }
+        CliError { message: describe_failed_write(&error.message, None, false), ..error }
     };
     connect_and_run(&options, explain, |client| execute(command, client))
 }
@@ -85,11 +85,16 @@ pub(super) fn explain_connect_error(error: Error) -> CliError {
     }
 }
 
+/// Returns the error of the node, if a node has sent one.
+pub(super) fn server_error(error: &Error) -> Option<&ServerError> {
+    if let Error::Server(error) = error { Some(error) } else { None }
+}
+
 /// Converts the error of a write. It says whether the write may still take effect, and what is known about a
 /// linearizable key.
 pub(super) async fn write_error(client: &Client, error: Error) -> CliError {
-    let revision = if let Error::Server(error) = &error { error.revision() } else { None };
-    let message = describe_failed_write(&error.to_string(), error.may_have_written());
+    let revision = server_error(&error).and_then(ServerError::revision);
+    let message = describe_failed_write(&error.to_string(), server_error(&error), error.may_have_written());
     let error = match error {
         Error::Server(ServerError::PreconditionFailed { .. }) => CliError::negative(message),
         _ => explain_quorum(client, &error, CliError::failure(message)).await,

@@ -51,7 +51,7 @@ pub(super) enum ApiError {
     ExperimentRunning,
     #[error("there is no node \"{name}\": `sloop cluster status` lists the nodes")]
     NoSuchNode { name: String },
-    #[error("{}", describe_failed_write(&.error.to_string(), .error.may_have_written()))]
+    #[error("{}", describe_failed_write(&.error.to_string(), Some(.error), .error.may_have_written()))]
     WriteFailed { error: ServerError, is_repeatable: bool },
     #[error(transparent)]
     CommandRejected(#[from] CommandError),
@@ -193,6 +193,7 @@ fn status(error: &ServerError) -> StatusCode {
         | ServerError::Other { .. } => StatusCode::INTERNAL_SERVER_ERROR,
         ServerError::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
         ServerError::QuorumNotMet { .. }
+        | ServerError::PatchNotFound { .. }
         | ServerError::TooLate { .. }
         | ServerError::TooStale { .. }
         | ServerError::BehindContext { .. }

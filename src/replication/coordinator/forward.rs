@@ -10,13 +10,14 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use sloop_hedging::attempts::WriteAttempts;
+use sloop_hedging::failure::{Failure, mark_as_retry};
 use sloop_wire::message::{Delete, Outcome, Patch, Reply, Request, SendTime, ServerError, WriteMode};
 use sloop_wire::ring::Partition;
 use sloop_wire::timeouts::{BYPASS_DELAY, DEFAULT_HEDGE_DELAY, FALLBACK_DELAY, MAX_HEDGE_DELAY, STRAGGLER_TIMEOUT};
 use sloop_wire::types::{ActorId, Instant, NodeId, OperationId};
 
 use super::context::{Progress, RequestContext};
+use crate::ids::ClusterVersion;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, has_large_value};
 use crate::quorum::{FORWARDED_LOCAL_QUORUM, Quorums};
 use crate::ring::{Layout, View};
@@ -37,8 +38,8 @@ pub(super) struct Forward {
     last_tried: Option<NodeId>,
     /// Number of RPCs without a response.
     in_flight: usize,
-    /// What the coordinators that have responded, or were lost, may have done with a write.
-    attempts: WriteAttempts,
+    /// Whether a coordinator that has responded, or was lost, may have applied the write.
+    may_have_written: bool,
     hedged: bool,
     started_at: Instant,
     /// The round trips that the last coordinator needs: from this node, and to its quorum.
@@ -88,7 +89,7 @@ impl Forward {
             candidates: VecDeque::new(),
             last_tried: None,
             in_flight: 0,
-            attempts: WriteAttempts::default(),
+            may_have_written: false,
             hedged: false,
             started_at: state.now.instant,
             network_time: Duration::ZERO,
@@ -172,9 +173,10 @@ impl Forward {
                     cx.state.return_stalled(cx.reply_to);
                     return Progress::Done;
                 }
-                Err(error) if may_succeed_elsewhere(&error) => {
+                Err(error) if Failure::of(&error).cause.is_fault_of_coordinator() => {
+                    let is_old = self.is_lookup() && cx.state.view.version < ClusterVersion::SIXTH;
                     let may_have_written = error.may_have_written();
-                    (Some(error), may_have_written)
+                    (Some(if is_old { error.with_not_found() } else { error }), may_have_written)
                 }
                 outcome => return self.relay(cx, outcome),
             },
@@ -188,7 +190,7 @@ impl Forward {
             _ => (None, false),
         };
         if may_have_written && self.request.is_write() {
-            self.attempts.on_unknown_outcome();
+            self.may_have_written = true;
             self.record_maybe_written(cx);
         }
         if error.is_some() {
@@ -281,16 +283,13 @@ impl Forward {
     /// Returns the error for a request that has timed out or run out of candidates.
     pub(super) fn error(&self) -> ServerError {
         match &self.last_error {
-            Some(error @ ServerError::QuorumNotMet { .. }) => error.clone(),
+            Some(error @ (ServerError::QuorumNotMet { .. } | ServerError::PatchNotFound { .. })) => error.clone(),
             Some(error) if !self.has_write_in_flight() => error.clone(),
             // The reply takes earlier coordinators into account that may have applied the write.
             None if self.request.is_write() && self.in_flight == 0 => {
                 ServerError::NoMajority { needed: self.needed, got: 0 }
             }
-            // For a lookup, the error below would claim that the replicas lack the patch.
-            _ if matches!(self.request, Request::Patch(Patch { is_lookup: true, .. })) => {
-                ServerError::NoMajority { needed: self.needed, got: 0 }
-            }
+            _ if self.is_lookup() => ServerError::NoMajority { needed: self.needed, got: 0 },
             _ => ServerError::QuorumNotMet { needed: self.needed, got: 0 },
         }
     }
@@ -299,7 +298,9 @@ impl Forward {
     /// applied it.
     fn next_request(&self) -> Request {
         let mut request = self.request.clone();
-        self.attempts_so_far().prepare(&mut request, false);
+        if self.may_have_written || self.has_write_in_flight() {
+            mark_as_retry(&mut request);
+        }
         if let Some(options) = request.options_mut() {
             // The client's limit was for reaching this node.
             options.send_time = None;
@@ -307,13 +308,9 @@ impl Forward {
         request
     }
 
-    /// Returns the attempts of a write, counting those in flight as applied.
-    fn attempts_so_far(&self) -> WriteAttempts {
-        let mut attempts = self.attempts;
-        if self.in_flight > 0 {
-            attempts.on_unknown_outcome();
-        }
-        attempts
+    /// Returns whether the client only looks for an earlier patch, so that no coordinator can apply anything.
+    fn is_lookup(&self) -> bool {
+        matches!(self.request, Request::Patch(Patch { is_lookup: true, .. }))
     }
 
     fn is_patch(&self) -> bool {
@@ -344,8 +341,12 @@ impl Forward {
     }
 
     fn record_maybe_written(&self, cx: &mut RequestContext) {
+        if self.is_lookup() {
+            return;
+        }
         let is_retry = self.request.options().retry;
-        let is_incomplete = self.attempts_so_far().is_incomplete(&self.request);
+        // A lookup cannot tell whether the client's own earlier attempt has run too.
+        let is_incomplete = is_retry || !self.is_patch();
         let write = MaybeWritten { needed: self.needed, is_retry, is_incomplete };
         cx.state.record_maybe_written(cx.reply_to.requester, write);
     }
@@ -441,19 +442,4 @@ pub(super) fn can_coordinate(view: &View, request: &Request, partition: Partitio
 fn requires_replica(request: &Request) -> bool {
     let is_blind_delete = matches!(request, Request::Delete(Delete { mode: WriteMode::Blind, .. }));
     request.options().strict || is_blind_delete || matches!(request, Request::Patch(patch) if patch.removes())
-}
-
-/// Returns whether another coordinator may succeed after this error. For example, a node that has just started or is
-/// partitioned reaches fewer replicas than others do.
-fn may_succeed_elsewhere(error: &ServerError) -> bool {
-    matches!(
-        error,
-        ServerError::WalFailed { .. }
-            | ServerError::DiskFull
-            | ServerError::ShuttingDown
-            | ServerError::Unreadable { .. }
-            | ServerError::TooLate { .. }
-            | ServerError::NoMajority { .. }
-            | ServerError::QuorumNotMet { .. }
-    )
 }

@@ -217,7 +217,7 @@ impl PendingWrite {
             return Ok(earlier_attempt);
         }
         if self.is_lookup() {
-            return Err(ServerError::QuorumNotMet { needed: self.needed, got: 0 });
+            return Err(ServerError::PatchNotFound { needed: self.needed });
         }
         let before = newest.as_deref();
         let partial_context = before.and_then(|before| self.context_without_later(state, before));

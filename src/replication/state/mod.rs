@@ -55,7 +55,7 @@ use crate::causality::dedup::DedupTable;
 use crate::causality::{AcceptorRecord, ContextKey, Register, VersionSet};
 use crate::collections::table::Table;
 use crate::hints::HintTable;
-use crate::ids::Lsn;
+use crate::ids::{ClusterVersion, Lsn};
 use crate::io::event::Event;
 use crate::io::stats::Stats;
 use crate::io::{Effect, Effects, Hint, Mutation};
@@ -475,8 +475,13 @@ impl ShardState {
                     result.incomplete |= is_incomplete;
                 }
                 Err(error) if error.is_node_local() => *error = ServerError::QuorumNotMet { needed, got: 0 },
+                // The lookup was this node's own.
+                Err(ServerError::PatchNotFound { .. }) => outcome = outcome.map_err(ServerError::without_not_found),
                 _ => {}
             }
+        }
+        if matches!(requester, Requester::Peer(_)) && self.view.version < ClusterVersion::SIXTH {
+            outcome = outcome.map_err(ServerError::without_not_found);
         }
         if let Some(report) = outcome.as_mut().ok().and_then(Reply::quorum_mut) {
             report.saturated = self.is_saturated;

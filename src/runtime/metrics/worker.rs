@@ -392,6 +392,7 @@ fn outcome_label(outcome: &Outcome) -> usize {
         ) => CLIENT_ERROR,
         Err(
             ServerError::QuorumNotMet { .. }
+            | ServerError::PatchNotFound { .. }
             | ServerError::NoMajority { .. }
             | ServerError::ClocksDisagree
             | ServerError::TooStale { .. }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::message::{ClientRequest, ClientResponse, OperationNumber, Outcome, Request};
-use sloop_wire::types::Key;
+use sloop_wire::types::{Instant, Key};
 use sloop_wire::{decode_response, encode_request};
 
 use crate::cluster::Env;
@@ -18,6 +18,34 @@ const REPLY_GRACE: Duration = Duration::from_millis(500);
 
 /// Delay before a client reconnects if no node accepts connections.
 pub(super) const RECONNECT_DELAY: Duration = Duration::from_millis(20);
+
+/// The way of a request to its node.
+pub(super) struct Transit {
+    pub arrives_at: Instant,
+    /// When the client's connection breaks, if it does.
+    pub hangs_up_at: Option<Instant>,
+}
+
+/// Sends a client request over the network. If the client `is_erratic`, a write is sometimes held up on its way, and
+/// the node may not learn that its client has hung up.
+pub(super) fn transmit(env: &mut Env, caller: CallId, node: NodeIndex, request: &Request, is_erratic: bool) -> Transit {
+    let mut delay = env.network_latency();
+    let mut hangs_up_after = None;
+    if is_erratic && request.operation().is_some() && env.rng.per_mille(80) {
+        env.coverage.hit(CoveragePoint::HangUp);
+        let limit = Duration::from_millis(env.rng.pick(&[3, 50, 500]));
+        hangs_up_after = Some(delay + env.rng.duration(Duration::ZERO, limit));
+        delay += env.rng.duration(Duration::ZERO, 2 * limit);
+    }
+    let shard = send_to_node(env, caller, node, request, delay);
+    if let Some(timeout) = hangs_up_after
+        && env.rng.per_mille(500)
+    {
+        env.schedule(delay + timeout, Event::Core(shard, CoreEvent::GiveUp(caller)));
+    }
+    let arrives_at = env.now + delay + env.endpoints[node].extra_latency;
+    Transit { arrives_at, hangs_up_at: hangs_up_after.map(|timeout| env.now + timeout) }
+}
 
 /// Sends a client request to the shard of its partition, where it arrives after `delay`. Returns that shard.
 pub(super) fn send_to_node(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sloop_hedging::attempts::is_ordinary_write;
+use sloop_hedging::call::Kind;
 use sloop_wire::message::{
     Delete, Expiry, FieldChange, Get, Outcome, Patch, PatchTtl, Put, ReadResult, Reply, Request, RequestOptions,
     SendTime, WriteMode, WriteResult,
@@ -15,12 +15,12 @@ use sloop_wire::ring::Ring;
 use sloop_wire::types::{Instant, Key, OperationId, Value};
 
 use crate::assumptions;
-use crate::bundled::BundledWrite;
-use crate::call::{RECONNECT_DELAY, decode_reply, on_reply, send_to_node};
+use crate::call::{RECONNECT_DELAY, Transit, decode_reply, on_reply, transmit};
 use crate::cluster::Env;
 use crate::consumer::Consumer;
 use crate::coverage::CoveragePoint;
-use crate::event::{CallId, ClientEvent, CoreEvent, Event, NodeIndex};
+use crate::event::{CallId, ClientEvent, Event, NodeIndex};
+use crate::library::{Caller, Finished, Library};
 use crate::lister::Lister;
 use crate::regions::LARGE_VALUE_BYTES;
 use crate::registers::{FollowUp, Registers, as_retry};
@@ -71,8 +71,14 @@ struct Client {
     /// Recent writes with an operation id, newest first.
     retryable: VecDeque<Request>,
     planned: VecDeque<Planned>,
-    /// The write of which the request in flight is an attempt, if it is made like those of the bundled clients.
-    bundled: Option<BundledWrite>,
+    /// Makes the requests that the client does not send by itself.
+    library: Library,
+}
+
+impl Client {
+    fn is_waiting(&self) -> bool {
+        self.pending.is_some() || self.library.is_running()
+    }
 }
 
 /// A follow-up request that a client has scheduled.
@@ -114,7 +120,7 @@ impl Clients {
         if let Some(consumer) = &mut self.consumer {
             consumer.wake(env);
         }
-        let waiting = self.clients.iter().map(|client| client.pending.is_some());
+        let waiting = self.clients.iter().map(Client::is_waiting);
         let waiting = waiting.chain(self.lister.iter().map(|lister| lister.pending.is_some()));
         for (client, _) in waiting.enumerate().filter(|(_, is_waiting)| !is_waiting) {
             env.schedule(Duration::from_micros(1), Event::Client(client, ClientEvent::Next));
@@ -123,7 +129,7 @@ impl Clients {
 
     /// Whether all requests have been sent and have finished.
     pub(super) fn are_done(&self) -> bool {
-        let is_waiting = self.clients.iter().any(|client| client.pending.is_some());
+        let is_waiting = self.clients.iter().any(Client::is_waiting);
         self.remaining_calls == 0
             && !is_waiting
             && self.lister.as_ref().is_none_or(|lister| lister.pending.is_none())
@@ -131,7 +137,7 @@ impl Clients {
     }
 
     pub(super) fn is_waiting(&self, client: usize) -> bool {
-        self.clients[client].pending.is_some()
+        self.clients[client].is_waiting()
     }
 
     /// Stops the clients from sending further requests.
@@ -152,7 +158,7 @@ impl Clients {
     /// Makes the idle clients read through a node whose link has just healed, before it is repaired.
     pub(super) fn read_at(&mut self, node: NodeIndex, env: &mut Env) {
         for client in 0..self.clients.len() {
-            if self.remaining_calls > 0 && self.clients[client].pending.is_none() && env.is_serving(node) {
+            if self.remaining_calls > 0 && !self.is_waiting(client) && env.is_serving(node) {
                 let (key, _) = self.random_entry(env);
                 self.send(client, node, Request::Get(Get::new(key)), env);
             }
@@ -185,7 +191,7 @@ impl Clients {
             // The faults go on until the clients are done.
             self.remaining_calls = self.remaining_calls.checked_sub(1)?;
         }
-        let idle: Vec<usize> = (0..self.clients.len()).filter(|i| self.clients[*i].pending.is_none()).collect();
+        let idle: Vec<usize> = (0..self.clients.len()).filter(|i| !self.is_waiting(*i)).collect();
         if !idle.is_empty() {
             return Some(env.rng.pick(&idle));
         }
@@ -193,11 +199,13 @@ impl Clients {
             return None;
         }
         let client = env.rng.index(self.clients.len());
-        let &(number, _, node) = self.clients[client].pending.as_ref()?;
+        env.coverage.hit(CoveragePoint::HangUp);
+        let Some(&(number, _, node)) = self.clients[client].pending.as_ref() else {
+            self.use_library(client, env, |library, _, env| library.end(None, client, env));
+            return Some(client);
+        };
         let max_delay = 2 * env.config.network_latency + env.endpoints[node].extra_latency;
         self.in_transit_until = self.in_transit_until.max(env.now + max_delay);
-        env.coverage.hit(CoveragePoint::HangUp);
-        self.clients[client].bundled = None;
         self.finish_request(client, number, Err(CoveragePoint::TimedOut), env);
         Some(client)
     }
@@ -222,6 +230,7 @@ impl Clients {
                 ClientEvent::Next => consumer.start_request(self.remaining_calls > 0, env),
                 ClientEvent::Reply(number, frame) => consumer.finish_request(number, decode_reply(frame), env),
                 ClientEvent::Timeout(number) => consumer.finish_request(number, Err(CoveragePoint::TimedOut), env),
+                ClientEvent::Wake => unreachable!("the consumer has no library"),
             };
         }
         let (number, outcome) = match event {
@@ -233,6 +242,11 @@ impl Clients {
             ClientEvent::Next => {
                 return self.lister.as_mut().expect("no other client has this index").start_request(env);
             }
+            ClientEvent::Wake => return self.use_library(client, env, Library::on_wake),
+            ClientEvent::Reply(number, frame) if self.clients.get(client).is_some_and(|it| it.library.is_running()) => {
+                let outcome = decode_reply(frame);
+                return self.use_library(client, env, |it, caller, env| it.on_reply(number, outcome, caller, env));
+            }
             ClientEvent::Reply(number, frame) => (number, decode_reply(frame)),
             ClientEvent::Timeout(number) => (number, Err(CoveragePoint::TimedOut)),
         };
@@ -243,7 +257,7 @@ impl Clients {
     }
 
     fn start_request(&mut self, client: usize, env: &mut Env) {
-        if self.clients[client].pending.is_some() {
+        if self.is_waiting(client) {
             return;
         }
         let mut serving = env.serving();
@@ -283,29 +297,37 @@ impl Clients {
             None if env.rng.per_mille(env.config.linearizable) => self.registers.random_request(client, env),
             None => self.request_for(client, random_key(env), env),
         };
-        if is_ordinary_write(&request) && !request.options().retry && env.rng.per_mille(400) {
-            return self.send_bundled(client, node, request, env);
+        let is_new = !request.options().retry && env.checker.history.first_sent_at(&request).is_none();
+        if is_new && env.rng.per_mille(if Kind::of(&request).is_ordinary_write() { 400 } else { 150 }) {
+            return self.call(client, node, request, env);
         }
         self.send(client, node, request, env);
     }
 
-    /// Makes a write as the bundled clients do, starting at `node`.
-    pub(super) fn send_bundled(&mut self, client: usize, node: NodeIndex, mut request: Request, env: &mut Env) {
-        if let Some(operation @ None) = request.operation_mut() {
+    /// Makes a request through the client's library, which prefers `node`.
+    pub(super) fn call(&mut self, client: usize, node: NodeIndex, mut request: Request, env: &mut Env) {
+        if Kind::of(&request).is_ordinary_write()
+            && let Some(operation @ None) = request.operation_mut()
+        {
             self.last_value += 1;
             *operation = Some(OperationId::new(format!("o{}", self.last_value)).expect("a short id"));
         }
-        self.send_attempt(client, node, BundledWrite::new(request, node, env), env);
+        self.use_library(client, env, |library, caller, env| library.start(request, node, caller, env));
     }
 
-    fn send_attempt(&mut self, client: usize, node: NodeIndex, write: BundledWrite, env: &mut Env) {
-        let (request, timeout) = write.attempt(env);
-        self.send(client, node, request, env);
-        let max_delay = 2 * env.config.network_latency + env.endpoints[node].extra_latency;
-        self.in_transit_until = self.in_transit_until.max(env.now + max_delay);
-        let state = &mut self.clients[client];
-        state.bundled = Some(write);
-        env.schedule(timeout, Event::Client(client, ClientEvent::Timeout(state.calls)));
+    /// Runs a step of the client's library, and takes the result if its call has ended.
+    fn use_library(
+        &mut self,
+        client: usize,
+        env: &mut Env,
+        step: impl FnOnce(&mut Library, &mut Caller, &mut Env) -> Option<Finished>,
+    ) {
+        let Client { calls, library, .. } = &mut self.clients[client];
+        let (in_transit_until, registers) = (&mut self.in_transit_until, &mut self.registers);
+        let mut caller = Caller { client, calls, is_erratic: self.are_erratic, in_transit_until, registers };
+        if let Some(finished) = step(library, &mut caller, env) {
+            self.on_finished(client, finished, env);
+        }
     }
 
     /// Schedules the follow-ups of a request for an ordinary key. If the outcome of a write is unknown, the client
@@ -350,52 +372,39 @@ impl Clients {
         }
         let state = &mut self.clients[client];
         state.calls += 1;
-        let latency = env.config.network_latency;
-        let delay = env.rng.duration(latency, 2 * latency);
         let caller = CallId { client, number: state.calls };
-        if self.are_erratic && request.operation().is_some() && env.rng.per_mille(80) {
-            // The request is held up on its way, and the node may not learn that its client has hung up.
-            env.coverage.hit(CoveragePoint::HangUp);
-            let limit = Duration::from_millis(env.rng.pick(&[3, 50, 500]));
-            let [delay, timeout] = [2 * limit, limit].map(|max| delay + env.rng.duration(Duration::ZERO, max));
-            let shard = send_to_node(env, caller, node, &request, delay);
-            env.schedule(timeout, Event::Client(client, ClientEvent::Timeout(caller.number)));
-            if env.rng.per_mille(500) {
-                env.schedule(delay + timeout, Event::Core(shard, CoreEvent::GiveUp(caller)));
-            }
-            self.in_transit_until = self.in_transit_until.max(env.now + delay);
-        } else {
-            send_to_node(env, caller, node, &request, delay);
+        if let Transit { arrives_at, hangs_up_at: Some(at) } = transmit(env, caller, node, &request, self.are_erratic) {
+            env.schedule(at.since(env.now), Event::Client(client, ClientEvent::Timeout(caller.number)));
+            self.in_transit_until = self.in_transit_until.max(arrives_at);
         }
         state.pending = Some((state.calls, request, node));
     }
 
     fn finish_request(&mut self, client: usize, number: u64, outcome: Result<Outcome, CoveragePoint>, env: &mut Env) {
         let state = &mut self.clients[client];
-        let Some((_, mut request, node)) = state.pending.take_if(|(pending, ..)| *pending == number) else { return };
+        let Some((_, request, node)) = state.pending.take_if(|(pending, ..)| *pending == number) else { return };
         on_reply(env, CallId { client, number }, &outcome);
-        if let Some(mut write) = state.bundled.take() {
-            if let Some(next) = write.on_outcome(node, outcome.as_ref().ok(), env) {
-                env.checker.history.automatic_attempts.insert(CallId { client, number: number + 1 });
-                return self.send_attempt(client, next, write, env);
-            }
-            request = write.into_request();
-        }
+        self.on_finished(client, Finished { request, node, outcome: outcome.ok() }, env);
+    }
+
+    fn on_finished(&mut self, client: usize, Finished { request, node, outcome }: Finished, env: &mut Env) {
+        let state = &mut self.clients[client];
         self.finished_calls += 1;
-        if let Ok(Ok(Reply::Read(ReadResult { context, .. }) | Reply::Write(WriteResult { context, .. }))) = &outcome {
+        if let Some(Ok(Reply::Read(ReadResult { context, .. }) | Reply::Write(WriteResult { context, .. }))) = &outcome
+        {
             let key = request.key().expect("only a listing has no key").clone();
             let contexts = state.contexts.entry(key).or_default();
             contexts.push_front(context.clone());
             contexts.truncate(MAX_CONTEXTS);
         }
         if let Some(key) = request.key().filter(|key| key.is_linearizable()) {
-            match self.registers.on_reply(client, &request, outcome.as_ref().ok(), env) {
+            match self.registers.on_reply(client, &request, outcome.as_ref(), env) {
                 Some(FollowUp::Retry) => state.planned.push_front(Planned::Retry(request, node)),
                 Some(FollowUp::CompareAndSet) => state.planned.push_front(Planned::CompareAndSet(key.clone())),
                 None => {}
             }
         } else {
-            self.plan_follow_ups(client, node, &request, outcome.as_ref().ok(), env);
+            self.plan_follow_ups(client, node, &request, outcome.as_ref(), env);
         }
         let think_time = env.config.think_time;
         let wait = env.rng.duration(Duration::from_micros(50), think_time);

@@ -149,6 +149,8 @@ pub(super) enum ClientEvent {
     Reply(u64, Option<Bytes>),
     /// The client stops waiting for a reply.
     Timeout(u64),
+    /// Something may be due in the client's library.
+    Wake,
 }
 
 /// An event that belongs to no node or client.

@@ -15,6 +15,7 @@
 //!   cluster        nodes, disks and the network
 //!   registers      the part of the workload that uses linearizable keys
 //!   call           sending a client request, and receiving its reply
+//!   library        the failover of the client libraries
 //!   lister         the client that lists keys
 //!   clients        the workload
 //!   operator       admin commands that change the membership
@@ -47,8 +48,8 @@ mod checker;
 mod trace_format;
 mod cluster;
 mod registers;
-mod bundled;
 mod call;
+mod library;
 mod lister;
 mod consumer;
 mod clients;

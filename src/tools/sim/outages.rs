@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_hedging::attempts::is_ordinary_write;
+use sloop_hedging::call::Kind;
 use sloop_replication::quorum::Quorums;
 use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::message::{Expiry, Put, Request, RequestOptions, WriteMode};
@@ -142,7 +142,7 @@ fn send_requests(world: &mut World, nodes: &[NodeIndex], must_succeed: bool) {
     world.cluster.env.checker.history.must_succeed = false;
 }
 
-/// Lets each client make a write as the bundled clients do, starting at any replica, if a majority of the replicas is
+/// Lets each client make a write through its library, starting at any replica, if a majority of the replicas is
 /// `healthy`. The write must then not settle for a sloppy quorum.
 fn write_in_order(world: &mut World, healthy: &[NodeIndex]) {
     let Some(view) = healthy.first().and_then(|node| world.cluster.nodes[*node].view()) else { return };
@@ -157,13 +157,15 @@ fn write_in_order(world: &mut World, healthy: &[NodeIndex]) {
         let options = request.options_mut().expect("the request has options");
         options.quorum = 0;
         options.strict = true;
-        if is_ordinary_write(&request) && liveness::can_serve(&world.cluster, healthy, &[], healthy[0], &request) {
+        if Kind::of(&request).is_ordinary_write()
+            && liveness::can_serve(&world.cluster, healthy, &[], healthy[0], &request)
+        {
             request.options_mut().expect("a write has options").strict = false;
             let env = &mut world.cluster.env;
             let replicas = layout.replicas(request.partition(env.ring())).filter_map(|replica| env.index_of(replica));
             let replicas = Vec::from_iter(replicas.filter(|replica| env.is_serving(*replica)));
             let node = env.rng.pick(&replicas);
-            world.clients.send_bundled(client, node, request, env);
+            world.clients.call(client, node, request, env);
         }
     }
     let _elapsed = world.wait(Duration::MAX, |world| world.clients.are_done());

@@ -178,6 +178,12 @@ impl Registers {
         (holds_lock || updates).then_some(FollowUp::CompareAndSet)
     }
 
+    /// Gives a write a new operation number after its last one has failed with `error`.
+    pub(super) fn renumber(&mut self, client: usize, request: &mut Request, error: &ServerError, env: &Env) {
+        self.correct_clock(client, error, env);
+        *request.operation_mut().expect("it is a write") = Some(self.writers[client].next_operation(env));
+    }
+
     /// Continues as a new writer, with the cluster's time, if an operation number was out of range.
     fn correct_clock(&mut self, client: usize, failure: &ServerError, env: &Env) {
         let (ServerError::OperationAhead { now, .. } | ServerError::OperationTooOld { now, .. }) = failure else {

@@ -107,6 +107,10 @@ pub enum ServerError {
          slow (`sloop cluster status` says which)"
     )]
     QuorumNotMet { needed: u8, got: u8 },
+    /// The lookup of a patch has read `needed` replicas, or all that it reached unless it was strict, and found no
+    /// earlier attempt. One may still become visible later.
+    #[error("the replicas that responded do not have an earlier attempt of this patch")]
+    PatchNotFound { needed: u8 },
     /// Admission control shed the request. Nothing was written.
     #[error("the node is overloaded{}: retry after {retry_after_ms} ms", in_parentheses(*cause))]
     Overloaded { retry_after_ms: u32, cause: Option<Refusal> },
@@ -203,6 +207,7 @@ impl ServerError {
     pub fn may_have_written(&self) -> bool {
         match self {
             ServerError::QuorumNotMet { .. }
+            | ServerError::PatchNotFound { .. }
             | ServerError::WalFailed { .. }
             | ServerError::Unreadable { .. }
             | ServerError::ResultLost
@@ -212,14 +217,46 @@ impl ServerError {
             _ => false,
         }
     }
+
+    /// Returns whether the message already says that nothing was written.
+    pub fn says_nothing_written(&self) -> bool {
+        matches!(
+            self,
+            ServerError::PreconditionFailed { .. }
+                | ServerError::NoMajority { .. }
+                | ServerError::ClocksDisagree
+                | ServerError::LeaseFromFuture { .. }
+                | ServerError::TooLate { .. }
+                | ServerError::OperationTooOld { is_retry: false, .. }
+        )
+    }
+
+    /// Returns the error for a receiver that does not know [`ServerError::PatchNotFound`].
+    #[must_use]
+    pub fn without_not_found(self) -> ServerError {
+        match self {
+            ServerError::PatchNotFound { needed } => ServerError::QuorumNotMet { needed, got: 0 },
+            other => other,
+        }
+    }
+
+    /// Reverses [`ServerError::without_not_found`] for the error of a lookup. Such a sender reports a lost RPC in the
+    /// same way, and mistaking that for a missing patch is the safe choice: it only keeps further lookups strict.
+    #[must_use]
+    pub fn with_not_found(self) -> ServerError {
+        match self {
+            ServerError::QuorumNotMet { needed, got: 0 } => ServerError::PatchNotFound { needed },
+            other => other,
+        }
+    }
 }
 
 /// Returns the message of a failed write, followed by whether the write may still take effect. An error alone cannot
-/// say that, because reads fail with the same errors.
-pub fn describe_failed_write(message: &str, may_have_written: bool) -> String {
+/// say that, because reads fail with the same errors. `cause` is the node's error that the message quotes, if any.
+pub fn describe_failed_write(message: &str, cause: Option<&ServerError>, may_have_written: bool) -> String {
     if may_have_written {
         format!("{message}. The write may or may not have been applied, and may still take effect")
-    } else if message.to_ascii_lowercase().contains("nothing was written") {
+    } else if cause.is_some_and(ServerError::says_nothing_written) {
         message.to_owned()
     } else {
         format!("{message}. Nothing was written")

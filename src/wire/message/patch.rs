@@ -54,7 +54,7 @@ pub struct Patch {
     /// Lifts the limits for a key that concurrent writes had pushed over them. It needs the `admin` permission.
     pub is_restore: bool,
     /// Only looks for an earlier attempt, and never applies the patch. It succeeds once W nodes have that attempt, and
-    /// fails with [`ServerError::QuorumNotMet`] if it finds none. It needs an operation id.
+    /// fails with [`ServerError::PatchNotFound`] if it finds none. It needs an operation id.
     pub is_lookup: bool,
     /// The client's id for this patch, by which a retry is recognized.
     pub operation: Option<OperationId>,

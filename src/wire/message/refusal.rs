@@ -14,6 +14,8 @@
 use std::fmt;
 
 /// The cause of [`ServerError::Overloaded`](super::ServerError::Overloaded). `docs/reference/limits.md` has the limits.
+///
+/// The protocol numbers the causes in this order, so a new one goes last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub enum Refusal {
@@ -66,10 +68,14 @@ impl Refusal {
         self.label_and_reason().0
     }
 
-    /// Finds the cause in the message of an error, which is the only place where the protocol carries it.
-    pub(crate) fn from_message(message: &str) -> Option<Refusal> {
-        let (label, _) = message.split_once('(')?.1.split_once(':')?;
-        Refusal::ALL.into_iter().find(|cause| cause.label() == label)
+    /// Returns the number of the cause in the protocol, which is never 0.
+    pub(crate) fn number(self) -> u64 {
+        self as u64 + 1
+    }
+
+    /// Returns the cause with this number, or `None` if this version does not know it.
+    pub(crate) fn from_number(number: u64) -> Option<Refusal> {
+        Refusal::ALL.into_iter().find(|cause| cause.number() == number)
     }
 
     fn label_and_reason(self) -> (&'static str, &'static str) {

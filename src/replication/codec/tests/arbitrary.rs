@@ -471,6 +471,7 @@ fn simple_error() -> BoxedStrategy<ServerError> {
         }),
         precondition_failed(),
         any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::NoMajority { needed, got }),
+        any::<u8>().prop_map(|needed| ServerError::PatchNotFound { needed }),
         Just(ServerError::ClocksDisagree),
         any::<(u64, u64)>().prop_map(|(ahead_seconds, remaining_seconds)| ServerError::LeaseFromFuture {
             ahead_seconds,

@@ -518,6 +518,7 @@ fn errors() -> Vec<Sample> {
         ("edit-rejected", EditError::Overflow.into()),
         ("not-a-counter", ServerError::NotACounter { reason: "\"n\" is a field".to_owned() }),
         ("result-lost", ServerError::ResultLost),
+        ("patch-not-found", ServerError::PatchNotFound { needed: 2 }),
         ("invalid-cursor", ServerError::InvalidCursor { reason: "the cursor is malformed".to_owned() }),
         ("changes-disabled", ServerError::ChangesDisabled { reason: "set `change_retention`".to_owned() }),
         ("reply-too-large", ServerError::ReplyTooLarge { bytes: 70_000_000, max: 67_108_864 }),

@@ -96,9 +96,7 @@ impl Connection {
     #[inline]
     pub fn respond_to_client(&self, tag: RequestTag, response: &ClientResponse) -> usize {
         let substitute = match &self.protocol {
-            Protocol::Binary(Binary { features, .. })
-                if !features.contains(Features(Features::FIELDS.0 | Features::KEY_TTL.0 | Features::COPIES.0)) =>
-            {
+            Protocol::Binary(Binary { features, .. }) if !features.contains(Features::ALL_REPLIES) => {
                 features.replace_unreadable(response)
             }
             _ => None,

@@ -298,7 +298,7 @@ fn request_error(error: &ServerError) -> RequestError {
             "change feed"
         }
         ServerError::ResultLost => "result lost",
-        ServerError::QuorumNotMet { .. } => "quorum not met",
+        ServerError::QuorumNotMet { .. } | ServerError::PatchNotFound { .. } => "quorum not met",
         ServerError::Overloaded { .. } => "overloaded",
         ServerError::DiskFull => "disk full",
         ServerError::WalFailed { .. } => "WAL failed",

@@ -60,6 +60,8 @@ struct Attempts {
     calls: u32,
     /// Whether the reply to a pipeline has left the operation out, so that no attempt may take effect.
     is_left_out: bool,
+    /// Whether a client library has told its caller that nothing was written, and the caller has not tried again.
+    is_denied: bool,
     /// Whether the operation starts a pipeline that has been answered.
     starts_pipeline: bool,
 }
@@ -111,9 +113,21 @@ impl History {
         let is_automatic = self.automatic_attempts.remove(&caller);
         for (_, attempts) in &mut log.operations[index..][..requests.len()] {
             attempts.uncertain += 1;
+            attempts.is_denied = false;
             attempts.calls += u32::from(!is_automatic);
         }
         self.in_flight.insert(caller, index);
+    }
+
+    /// Records that a client library has reported that none of its attempts of a write has had an effect.
+    pub(crate) fn on_denied(&mut self, request: &Request) {
+        if let Some(log) = request.key().and_then(|key| self.keys.get_mut(key))
+            && let Some(index) = log.find(request)
+        {
+            for (_, attempts) in &mut log.operations[index..][..calls::operations(request).len()] {
+                attempts.is_denied = attempts.calls == 1;
+            }
+        }
     }
 
     /// Records a reply. Fails if it contradicts the request, or an earlier reply to the same operation.
@@ -249,7 +263,9 @@ impl History {
                     checker::Outcome::Written { retried, .. } => {
                         *retried = !is_single_patch && (attempts.uncertain > 0 || attempts.applied > 1);
                     }
-                    outcome @ checker::Outcome::Unknown if attempts.uncertain == 0 || attempts.is_left_out => {
+                    outcome @ checker::Outcome::Unknown
+                        if attempts.uncertain == 0 || attempts.is_left_out || attempts.is_denied =>
+                    {
                         *outcome = checker::Outcome::Rejected;
                     }
                     _ => {}

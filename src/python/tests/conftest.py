@@ -11,6 +11,7 @@ import pytest
 
 import sloop
 from harness import LIMIT, SLOOP, Blocking, Proxy, local_cluster, run_sloop, sees, wait_until
+from sloop._hedger import Hedger
 from sloop._session import Session
 
 
@@ -51,8 +52,9 @@ def long_timeouts(request, monkeypatch):
     """Keeps a busy machine from looking like a failure, which would cause retries that a test does not expect."""
     monkeypatch.setattr("sloop._lock.WITHDRAWAL_TIMEOUT", LIMIT)
     if not request.node.get_closest_marker("detects_failures"):
-        for name in ["_core.PING", "_core.LINEARIZABLE_PING", "_core.FEED_PING", "_pool.PING"]:
+        for name in ["_driver.PING", "_driver.LINEARIZABLE_PING", "_driver.FEED_PING", "_pool.PING"]:
             monkeypatch.setattr(f"sloop.{name}_TIMEOUT", LIMIT)
+        monkeypatch.setattr("sloop._driver.Hedger", lambda _: Hedger(0))
 
 
 @pytest.fixture(params=["blocking", "asyncio"])

@@ -232,7 +232,7 @@ def nodes(new_directory):
 def test_consumer_leaves_its_only_seed(connect, nodes, destinations, key, fault, monkeypatch):
     wait_until(lambda: all(sees(node, 3) for node in nodes))
     # Only the feed's own ping timeout is short enough for this test.
-    monkeypatch.setattr("sloop._core.PING_TIMEOUT", 4 * LIMIT)
+    monkeypatch.setattr("sloop._driver.PING_TIMEOUT", 4 * LIMIT)
     changes = connect(nodes[0].ip, timeout=4 * LIMIT).changes(key, "now")
     wait_until(lambda: next(changes).complete)
     victim = next(node for node in nodes if node.name == destinations[""][0])

@@ -12,6 +12,7 @@ from harness import LIMIT, Proxy, local_cluster, replicas_of, sees, wait_until
 from sloop import WriteMode
 from sloop._config import Address
 from sloop._hashing import core_of, partition_of
+from sloop._hedger import Hedger
 
 
 @pytest.fixture(scope="module")
@@ -113,5 +114,26 @@ def test_paused_node_is_avoided(connect, nodes, destinations, key, routing):
         with ThreadPoolExecutor(1) as thread:
             assert thread.submit(client.get, key, timeout=4 * LIMIT).result(LIMIT).value == b"1"
         assert destinations[key][0] != victim.name
+    finally:
+        victim.process.send_signal(signal.SIGCONT)
+
+
+@pytest.mark.parametrize("is_write", [False, True], ids=["get", "put"])
+def test_request_to_a_paused_node_is_hedged(connect, nodes, destinations, key, is_write, monkeypatch):
+    # Ping timeouts are long in this test, so only a hedge gets past the node.
+    monkeypatch.setattr("sloop._driver.Hedger", Hedger)
+    client = connect([node.ip for node in nodes.values()])
+    client.put(key, "1", quorum=3)
+    replicas = targets(client.ring(), key)
+    wait_until(
+        lambda: client.get(f"{key}:{os.urandom(4).hex()}") is not None and set(replicas) <= {*destinations.values()}
+    )
+    wait_for_route(client, destinations, key, replicas[:1])
+    victim = nodes[replicas[0][0]]
+    victim.process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, victim.process.pid, os.WSTOPPED)
+    try:
+        result = client.put(key, "2") if is_write else client.get(key)
+        assert destinations[key][0] != victim.name and (is_write or result.value == b"1")
     finally:
         victim.process.send_signal(signal.SIGCONT)

@@ -7,9 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from sloop import ProtocolError, Ring, RingNode, Unavailable, _commands, _core
+from sloop import ProtocolError, Ring, RingNode, ServerError, Unavailable, _commands, _core
 from sloop import _protocol as wire
 from sloop._config import Address
+from sloop._failure import Cause, classify
 from sloop._hashing import core_of, partition_of, seahash
 from sloop._reach import restrict
 from sloop._routing import Router, Target, _advertised
@@ -40,6 +41,12 @@ def test_siblings_with_fields_decode_and_reject_every_truncation():
     for length in range(len(data)):
         with pytest.raises(ProtocolError, match="truncated"):
             wire.Reader(data[:length]).named_siblings()
+
+
+def test_only_an_old_node_reports_a_missing_patch_as_a_missed_quorum():
+    missed, not_found = ServerError(wire.QUORUM_NOT_MET, 2, 0, ""), ServerError(wire.PATCH_NOT_FOUND, 2, 0, "")
+    assert (classify(missed).cause, classify(not_found).cause) == (Cause.NO_QUORUM, Cause.NOT_FOUND)
+    assert classify(missed, reports_not_found=False).cause is Cause.NOT_FOUND
 
 
 def open_session(in_flight=100):

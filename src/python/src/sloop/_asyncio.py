@@ -55,10 +55,7 @@ class TransportConnection(Connection, asyncio.BufferedProtocol):
             self._transport.abort()
             self._transport = None
 
-    def submit(self, exchange: Exchange) -> asyncio.Future[None]:
-        """Starts an exchange, and returns a future for its end."""
-        future = self._loop.create_future()
-        exchange.on_done = partial(_wake, future)
+    def submit(self, exchange: Exchange) -> None:
         self.session.submit(exchange)
         if not self.session.is_waiting:
             self._flush()
@@ -68,7 +65,6 @@ class TransportConnection(Connection, asyncio.BufferedProtocol):
             self._loop.call_soon(self._flush)
         if exchange.deadline < self._timer_due:
             self._set_timer(min(exchange.deadline, monotonic() + PROBE_DELAY))
-        return future
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -136,6 +132,10 @@ class AsyncioBackend(Backend):
         self._background: set[asyncio.Future[Any]] = set()
         self._shielded: set[asyncio.Future[Any]] = set()
         self._transports: set[asyncio.Future[Any]] = set()
+        # The races that end at a given time. As on a connection, one timer serves them all.
+        self._races: dict[asyncio.Future[None], float] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due = math.inf
 
     @property
     def has_stopped(self) -> bool:
@@ -175,15 +175,44 @@ class AsyncioBackend(Backend):
             raise
         return connection
 
-    async def exchange(self, exchanges: dict[TransportConnection, Exchange]) -> None:
-        futures = [connection.submit(exchange) for connection, exchange in exchanges.items()]
+    async def race(self, exchanges: dict[TransportConnection, Exchange], until: float) -> None:
+        future = self.loop.create_future()
+        on_done = partial(_wake, future)
+        for connection, exchange in exchanges.items():
+            exchange.on_done = on_done
+            if not exchange.remaining:
+                on_done()
+            elif not exchange.is_submitted:
+                connection.submit(exchange)
+        self._races[future] = until
+        if until < self._timer_due:
+            self._set_timer(until)
         try:
-            for future in futures:
-                await future
+            await future
         except asyncio.CancelledError:
             for connection, exchange in exchanges.items():
                 connection.session.cancel(exchange, "cancelled")
             raise
+        finally:
+            del self._races[future]
+
+    def _set_timer(self, due: float) -> None:
+        if self._timer:
+            self._timer.cancel()
+        self._timer_due = due
+        self._timer = self.loop.call_later(max(due - monotonic(), 0.001), self._on_timer)
+
+    def _on_timer(self) -> None:
+        # Input was last polled at about this time. If other callbacks have blocked since, the node is not to blame.
+        polled_at, self._timer_due = self._timer_due, math.inf
+        due = math.inf
+        for future, until in self._races.items():
+            if until <= polled_at:
+                _wake(future)
+            elif until < due:
+                due = until
+        if due < math.inf:
+            self._set_timer(due)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -218,6 +247,8 @@ class AsyncioBackend(Backend):
                 await asyncio.wait(self._shielded)
         finally:
             close_pool()
+            if self._timer:
+                self._timer.cancel()
             # The caller may be the `on_lost` callback of a lock.
             tasks = self._background - {asyncio.current_task()}
             for task in tasks:

@@ -5,6 +5,7 @@ Routing, retries and locks are written once, as coroutines that await nothing bu
 need no event loop.
 """
 
+import math
 import socket
 import ssl
 from abc import ABC, abstractmethod
@@ -79,8 +80,13 @@ class Backend(ABC):
         """Connects, sends the handshake `hello` and waits for the reply. Raises `OSError` or `Error`."""
 
     @abstractmethod
+    async def race(self, exchanges: dict[Any, Exchange], until: float) -> None:
+        """Starts or continues an exchange on each of these connections, until one has ended or the time has come."""
+
     async def exchange(self, exchanges: dict[Any, Exchange]) -> None:
         """Runs an exchange on each of these connections concurrently, until all have finished or failed."""
+        while active := {connection: exchange for connection, exchange in exchanges.items() if exchange.remaining}:
+            await self.race(active, math.inf)
 
     @abstractmethod
     async def sleep(self, seconds: float) -> None: ...

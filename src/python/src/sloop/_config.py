@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from ._arguments import to_bytes, to_timeout, wrong_type
+from ._arguments import to_bytes, to_int, to_timeout, wrong_type
 from ._types import Duration
 from .errors import ArgumentError
 
@@ -17,6 +17,7 @@ DEFAULT_PORT = 7600
 """The port of the binary protocol, which is used if an address has none."""
 
 DEFAULT_TIMEOUT = 5.0
+DEFAULT_HEDGE_PERCENT = 2
 
 MAX_TOKEN_BYTES = 256
 
@@ -72,6 +73,7 @@ class Config:
         tls_ca: str | os.PathLike[str] | None,
         ssl_context: ssl.SSLContext | None,
         routing: bool,
+        hedge_percent: int,
     ) -> None:
         if isinstance(nodes, bytes) or not isinstance(nodes, Iterable):
             raise wrong_type("nodes", "a str or a list of str", nodes)
@@ -82,6 +84,7 @@ class Config:
         self.timeout = to_timeout(timeout)
         self.tls = _tls_context(tls_ca, ssl_context)
         self.routing = routing
+        self.hedge_percent = to_int("hedge_percent", hedge_percent, 0, 100)
 
     def __str__(self) -> str:
         return ",".join(map(str, self.seeds))

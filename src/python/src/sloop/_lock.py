@@ -13,7 +13,7 @@ from collections.abc import Callable
 from . import _commands
 from ._arguments import check_callable, to_key, to_seconds
 from ._backend import Event
-from ._core import MIN_BACKOFF, Core
+from ._core import Core
 from ._protocol import MAX_DEADLINE
 from ._types import Data, Duration
 from .errors import ArgumentError, ClientClosed, Error, LockError, LockLost, PreconditionFailed
@@ -30,6 +30,8 @@ MIN_WAIT = 0.2
 RETRY_DELAY = 0.05
 # How long it may take to leave the queue for a lock, or to delete a lost one.
 WITHDRAWAL_TIMEOUT = 1.0
+# The shortest timeout of a renewal.
+MIN_TIMEOUT = 0.01
 # A revision that no key has.
 NO_REVISION = 2**64 - 1
 # Timers stop during a suspend, so a holder reads the clock at least this often.
@@ -186,7 +188,7 @@ class _Lease:
                     if not self.is_valid():
                         return
                     self._not_renewing.clear()
-                left = max(self._held_until - now(), MIN_BACKOFF)
+                left = max(self._held_until - now(), MIN_TIMEOUT)
                 try:
                     if not await claim.renew(min(left, claim.core.timeout)):
                         return

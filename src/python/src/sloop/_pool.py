@@ -17,6 +17,7 @@ from typing import Any
 
 from . import _commands
 from ._backend import Backend, Connection, Endpoint, Event
+from ._call import Route
 from ._config import Address, Config
 from ._protocol import (
     ANY_CORE,
@@ -25,9 +26,9 @@ from ._protocol import (
     HASHES,
     KEY_TTL,
     LOOKUP,
+    NOT_FOUND,
     PROGRESS_REPORTS,
     TOO_MANY_CONNECTIONS,
-    WRITES,
     Request,
     handshake,
 )
@@ -136,45 +137,57 @@ class Pool:
                 await self._backend.wait(discovery.finished, min(PROBE_DELAY, (deadline - now) / 2))
             elif discovery:
                 await self._wait_for(discovery, deadline)
-            elif target and (connection := held.get(target) or await self._take(target, deadline, held.values())):
+            elif target and (connection := held.get(target) or await self.take(target, deadline, held.values())):
                 held[target] = connection
                 return connection
 
-    async def find_coordinator(
-        self, request: Request[Any], tried: Collection[str], until: float, pongs: dict[str, bool]
-    ) -> str | None:
-        """Returns a node outside `tried` for a request that has missed its quorum, or None if none is left.
+    def describe_route(self, request: Request[Any]) -> Route:
+        with self._mutex:
+            return self.router.describe(request)
 
-        An idle connection may lead into a partition, where a write would get an unknown outcome, so the node has to
-        answer a ping first. The requests of a pipeline share the results in `pongs`.
-        """
-        while node := await self._connect_untried(request, tried, until):
-            if request.kind in WRITES and node not in pongs:
-                pongs[node] = await self._ping(request, node, until)
-            if pongs.get(node, True):
-                return node
-            tried = (*tried, node)
-        return None
+    def targets(self, requests: list[Request[Any]]) -> list[Target | None]:
+        """Returns the best open connection for each request."""
+        now = monotonic()
+        with self._mutex:
+            return [self.router.route(request, (), now).target for request in requests]
 
-    async def _ping(self, request: Request[Any], node: str, until: float) -> bool:
-        """Returns whether a node answers `until` the given time."""
+    def standby(self, request: Request[Any], avoided: Collection[str]) -> Target | None:
+        """Returns a healthy open connection to a node that is not `avoided`, or else opens one for later."""
+        now = monotonic()
+        with self._mutex:
+            if self.is_closed:
+                return None
+            target, is_last_resort = self.router.route(request, avoided, now)
+            if is_last_resort:
+                self._discover(now)
+            self._start_background_work(now)
+        return None if is_last_resort else target
+
+    def is_connected(self, node: str) -> bool:
+        with self._mutex:
+            return any(target.node == node for target in self._connections)
+
+    async def ask(self, node: str, request: Request[Any], question: Request[Any], until: float) -> bool:
+        """Returns whether a node answers a question `until` the given time, over its connection for `request`."""
         with self._mutex:
             target = self.router.target_at(request, node)
         with contextlib.suppress(Error):
-            if target and monotonic() < until and (connection := await self._take(target, until)):
+            if target and monotonic() < until and (connection := await self.take(target, until)):
                 is_interrupted = True
                 try:
                     now = monotonic()
-                    exchange = Exchange([_commands.ping()], until - now, PING_TIMEOUT, now)
+                    exchange = Exchange([question], until - now, PING_TIMEOUT, now)
                     await self._backend.exchange({connection: exchange})
                     is_interrupted = False
-                    return not isinstance(exchange.responses[0], Error)
+                    return not isinstance(exchange.responses[0], Unavailable)
                 finally:
                     self.release(connection, is_interrupted)
         return False
 
-    async def _connect_untried(self, request: Request[Any], tried: Collection[str], until: float) -> str | None:
-        """Returns a connected node outside `tried`.
+    async def discover(
+        self, request: Request[Any], tried: Collection[str], until: float
+    ) -> tuple[list[str], list[str]]:
+        """Returns the connected nodes, best first, and the key's replicas, once one outside `tried` is connected.
 
         Routing takes what is connected and seems up, but in a partition the replicas that seem down may be the
         majority. This connects to them and to the seed nodes, and waits for that at most `until` the given time.
@@ -186,10 +199,9 @@ class Pool:
             with self._mutex:
                 replicas = router.replicas(request)
                 untried = {node.name: node for node in replicas if node.name not in tried}
-                if self.is_closed or (replicas and not untried):
-                    return None
-                if node := router.best_connected(untried.__contains__):
-                    return node
+                found = router.connected(), [node.name for node in replicas]
+                if self.is_closed or (replicas and not untried) or not untried.keys().isdisjoint(found[0]):
+                    return found
                 # Once more when the ring arrives. Any further dials would keep it waiting for nodes that are down.
                 if dialed_with_ring != bool(replicas):
                     dialed_with_ring = bool(replicas)
@@ -199,9 +211,7 @@ class Pool:
                 is_dialing = any(router.is_awaited(name, now) for name in untried)
                 is_dialing |= bool(self._dialing) and now < self._seeds_awaited_until
                 if not is_dialing or now >= until:
-                    # Another node may reach the replicas that this client does not. At most N nodes are tried in all.
-                    is_exhausted = 0 < len(replicas) <= len(tried)
-                    return None if is_exhausted else router.best_connected(lambda name: name not in tried)
+                    return found
             await self._backend.sleep(SEARCH_INTERVAL)
 
     def _dial_seeds(self, now: float) -> None:
@@ -261,7 +271,7 @@ class Pool:
     def _all(self) -> list[Connection]:
         return [connection for connections in self._connections.values() for connection in connections]
 
-    async def _take(self, target: Target, deadline: float, held: Collection[Connection] = ()) -> Connection | None:
+    async def take(self, target: Target, deadline: float, held: Collection[Connection] = ()) -> Connection | None:
         """Checks out a connection to a target, or to any core of a full node. Returns None if the caller must retry."""
         with self._mutex:
             if target not in self._connections:
@@ -500,7 +510,7 @@ class Pool:
         return connection
 
     async def _connect(self, endpoint: Endpoint, core: int, timeout: float) -> Connection:
-        features = PROGRESS_REPORTS | FIELDS | KEY_TTL | CHANGE_FEED | LOOKUP | HASHES
+        features = PROGRESS_REPORTS | FIELDS | KEY_TTL | CHANGE_FEED | LOOKUP | HASHES | NOT_FOUND
         hello = handshake(self._config.token, core, features)
         try:
             connection = await self._backend.connect(endpoint, self._config.tls, hello, timeout)
@@ -521,7 +531,7 @@ class Pool:
 
     async def _refresh(self, target: Target) -> None:
         with contextlib.suppress(Error):
-            if connection := await self._take(target, math.inf):
+            if connection := await self.take(target, math.inf):
                 try:
                     await self._fetch_ring(connection)
                 finally:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+from ._effects import Send
 from ._hash import HASH_PREFIX
 from ._types import (
     Dot,
@@ -48,6 +49,8 @@ CHANGE_FEED = 16
 LOOKUP = 32
 # The feature with which a node patches linearizable keys, and knows IF_PRESENT.
 HASHES = 256
+# The feature with which a node has an error of its own for a patch that a lookup has not found.
+NOT_FOUND = 512
 
 # Kinds of requests.
 GET, PUT, DELETE, SIBLINGS, KEYS, PING, INFO, RING, EDIT = 0x01, 0x02, 0x03, 0x04, 0x05, 0x07, 0x08, 0x0A, 0x0B
@@ -91,20 +94,31 @@ ALREADY_EXPIRED = 6
 PRECONDITION_FAILED = 32
 EDIT_REJECTED = 33
 OPERATION_AHEAD = 35
+LEASE_FROM_FUTURE = 36
 UNAUTHORIZED = 40
 PERMISSION_DENIED = 42
 INVALID_CURSOR = 50
 CURSOR_EXPIRED = 51
 CHANGES_DISABLED = 52
+OVERLOADED = 100
 DISK_FULL = 101
 SHUTTING_DOWN = 102
 TOO_MANY_CONNECTIONS = 103
 NO_MAJORITY = 104
 TOO_LATE = 105
+TOO_STALE = 106
+BEHIND_CONTEXT = 107
 OPERATION_TOO_OLD = 108
+CLOCKS_DISAGREE = 109
 QUORUM_NOT_MET = 200
 WAL_FAILED = 201
+UNREADABLE = 202
 OPERATION_TOO_OLD_ON_RETRY = 206
+PATCH_NOT_FOUND = 207
+# The messages of these errors already say that nothing was written.
+SAYS_NOTHING_WRITTEN = frozenset(
+    {PRECONDITION_FAILED, LEASE_FROM_FUTURE, NO_MAJORITY, TOO_LATE, OPERATION_TOO_OLD, CLOCKS_DISAGREE}
+)
 
 _ERROR_CLASSES = {
     UNAUTHORIZED: AuthenticationError,
@@ -177,10 +191,6 @@ class Request[T]:
     """When the first attempt was encoded, on the monotonic clock."""
     is_for_feed: bool = False
     """Whether the change feed waits for the response, so that the request must leave a paused node early."""
-    is_lookup: bool = False
-    """Whether a patch only looks for an earlier attempt, and is never applied."""
-    strict_timeout: float | None = None
-    """Makes a write strict, with at most this timeout, while the client looks for a majority."""
     changes: Sequence[tuple[bytes, bytes]] = ()
     """The encoded name and change of each field in the `tail` of a patch."""
 
@@ -188,14 +198,22 @@ class Request[T]:
     def is_linearizable(self) -> bool:
         return self.key[:1] == b"="
 
-    def encode(self, request_id: int, deadline: float, now: float) -> bytes:
+    def encode(self, request_id: int, deadline: float, now: float, attempt: Send | None = None) -> bytes:
         """Returns the frame for one attempt, which the node must answer within `deadline` seconds."""
         body = self.head
         if self.kind in _WITH_OPTIONS:
-            flags = self.flags
-            if self.strict_timeout is not None:
-                flags |= STRICT
-                deadline = min(deadline, self.strict_timeout)
+            flags, max_delay_ms, is_lookup = self.flags, 0, False
+            if attempt:
+                if attempt.is_strict:
+                    flags |= STRICT
+                if is_lookup := attempt.is_retry:
+                    flags |= RETRY
+                if not attempt.has_send_time:
+                    flags &= ~SEND_TIME
+                if attempt.max_delay:
+                    max_delay_ms = min(attempt.max_delay // 1000, 0xFFFF)
+                # The rest is for the network.
+                deadline = min(deadline, 0.9e-6 * attempt.timeout)
             deadline_ms = int(1000 * min(deadline, MAX_DEADLINE)) or 1
             age_ms = 0
             if self.first_sent is None:
@@ -205,12 +223,12 @@ class Request[T]:
             if age_ms > 0:
                 flags |= AGE
             body += _OPTIONS.pack(self.quorum, flags, deadline_ms) + self.bound
-            if self.flags & SEND_TIME:
-                body += _SEND_TIME.pack(int(1000 * now) & 0xFFFFFFFF, 0)
+            if flags & SEND_TIME:
+                body += _SEND_TIME.pack(int(1000 * now) & 0xFFFFFFFF, max_delay_ms)
             if age_ms > 0:
                 body += U32.pack(age_ms)
             if self.kind == PATCH:
-                body += bytes([self.mode[0] | _LOOK_UP * self.is_lookup])
+                body += bytes([self.mode[0] | _LOOK_UP * is_lookup])
             else:
                 body += self.mode
             if self.operation is not None:

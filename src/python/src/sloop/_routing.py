@@ -4,10 +4,11 @@ import ipaddress
 import math
 import random
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Collection, Hashable
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+from ._call import Route
 from ._config import Address
 from ._hashing import core_of, partition_of
 from ._protocol import CHANGES, LOCAL_QUORUM, WRITES, Request
@@ -36,7 +37,7 @@ class Target(NamedTuple):
     core: int
 
 
-class Route(NamedTuple):
+class Choice(NamedTuple):
     target: Target | None
     """The best open connection, if there is any."""
     is_last_resort: bool
@@ -74,13 +75,10 @@ class Router:
         self._misassigned: dict[Target, float] = {}
         # The region of the first node, in which requests with a local quorum stay.
         self._region: str | None = None
-        self._routes: dict[tuple[int | None, bool, bool], Route] = {}
+        self._routes: dict[tuple[int | None, bool, bool], Choice] = {}
+        self._descriptions: dict[Hashable, Route] = {}
 
-    @property
-    def has_several_nodes(self) -> bool:
-        return len(self._seeds) > 1 or len(self._nodes) > 1
-
-    def route(self, request: Request[Any], tried: Collection[str], now: float) -> Route:
+    def route(self, request: Request[Any], tried: Collection[str], now: float) -> Choice:
         """Returns the best open connection for a request, and adds a better one to `wanted`.
 
         In order of preference, that is the right core of the nearest live replica, another core of that replica,
@@ -104,10 +102,39 @@ class Router:
                 self._routes[kind] = route
         return route
 
-    def may_seek_majority(self, request: Request[Any]) -> bool:
-        """Returns whether a request may look for a majority. A local quorum does not, since it stays in its region."""
-        is_replicated = self.ring is None or self.ring.replication_factor > 1
-        return is_replicated and bool(request.key) and not request.is_linearizable and not self._is_local(request)
+    def describe(self, request: Request[Any]) -> Route:
+        """Returns what a call needs to know about the nodes for a request."""
+        key, ring = request.key, self.ring
+        partition = partition_of(key, ring.partitions) if ring and key else request.partition
+        kind = partition, request.kind, request.quorum, key[:1] == b"=", not key
+        route = self._descriptions.get(kind)
+        if route is None:
+            route = self._descriptions[kind] = self._describe(request, partition)
+        return route
+
+    def _describe(self, request: Request[Any], partition: int | None) -> Route:
+        ring, is_local = self.ring, self._is_local(request)
+        replicas = ring.preference_list(partition) if ring and partition is not None else []
+        inside = [node for node in replicas if not is_local or node.region == self._region]
+        # The round trips lead to the nearest replica, and from there to the others, which a write may need twice.
+        rtts = sorted(self._rtt(node.name) for node in inside or replicas if node.up)
+        rtts = rtts or [self._rtt(target.node) for target in self._open][:1] or [0]
+        quorum = rtts[0] + rtts[-1] if len(rtts) > 1 else 0
+        network_time = 1250 * (rtts[0] + quorum * (1 + (request.kind in WRITES)))
+        # A local quorum does not look for a majority, since it stays in its region.
+        is_replicated = ring is None or ring.replication_factor > 1
+        may_seek = is_replicated and bool(request.key) and not request.is_linearizable and not is_local
+        live = [node.name for node in inside if node.up]
+        return Route(live, ring.replication_factor if ring else None, network_time, may_seek)
+
+    def _rtt(self, name: str) -> int:
+        """Returns the round trip to a node in milliseconds, which is 0 within one site. A handshake takes two."""
+        health = self._health[name]
+        return _distance(health.connect_time / 2 if health.rtt == math.inf else health.rtt)
+
+    def _forget_routes(self) -> None:
+        self._routes.clear()
+        self._descriptions.clear()
 
     def _is_local(self, request: Request[Any]) -> bool:
         if request.quorum or request.is_linearizable or self.ring is None:
@@ -125,13 +152,13 @@ class Router:
             return exact
         return next((target for target in self._open if target.node == name), None)
 
-    def best_connected(self, is_eligible: Callable[[str], bool]) -> str | None:
-        """Returns the nearest of the eligible nodes with an open connection, preferring those that seem up."""
+    def connected(self) -> list[str]:
+        """Returns the nodes with an open connection: those that seem up first, and then the nearest."""
 
         def rank(name: str) -> tuple[bool, int]:
             return name in self._nodes and not self._nodes[name].up, _distance(self._health[name].rtt)
 
-        return min((target.node for target in self._open if is_eligible(target.node)), key=rank, default=None)
+        return sorted(dict.fromkeys(target.node for target in self._open), key=rank)
 
     def want_replicas(self, request: Request[Any], replicas: Collection[RingNode], now: float) -> None:
         """Asks for connections to some replicas, even during their backoff."""
@@ -174,12 +201,12 @@ class Router:
         health.failures = 0
         health.connect_time = connect_time
         health.avoid_until = -math.inf
-        self._routes.clear()
+        self._forget_routes()
 
     def on_close(self, target: Target) -> None:
         """Records that the last connection to a target has closed."""
         del self._open[target]
-        self._routes.clear()
+        self._forget_routes()
 
     def on_connect_finished(self, wanted: Target, reached: Target | None, now: float) -> None:
         """Records the outcome of opening a wanted connection. A failure does not affect the open ones."""
@@ -190,7 +217,7 @@ class Router:
             self._misassigned[wanted] = now + CORE_BACKOFF
         else:
             self._misassigned.pop(wanted, None)
-        self._routes.clear()
+        self._forget_routes()
 
     def on_full(self, node: str, now: float) -> None:
         """Records that a node has had no room for a connection to a particular core."""
@@ -205,13 +232,13 @@ class Router:
         health = self._back_off(node, now)
         health.avoid_until = health.connect_after
         health.rtt = math.inf
-        self._routes.clear()
+        self._forget_routes()
 
     def on_rejection(self, target: Target) -> None:
         """Records that a node could not serve a request, so that it is no longer the default."""
         if target in self._open:
             self._open[target] = self._open.pop(target)
-            self._routes.clear()
+            self._forget_routes()
 
     def on_ring(self, ring: Ring, source: str, rtt: float) -> None:
         """Adopts the ring that a node has reported after `rtt` seconds."""
@@ -221,7 +248,7 @@ class Router:
         # Routes also change when a backoff ends, which is checked only here.
         has_backoffs = self._misassigned or any(self._health[name].failures for name in self._nodes)
         if has_backoffs or _distance(health.rtt) != distance:
-            self._routes.clear()
+            self._forget_routes()
         if not ring.replicas:
             if self.ring is None or (self.ring.number, self.ring.hash) != (ring.number, ring.hash):
                 return
@@ -238,11 +265,11 @@ class Router:
         region = nodes[source].region if self._region is None and source in nodes else self._region
         if (ring, region) != (self.ring, self._region):
             self.ring, self._nodes, self._region = ring, nodes, region
-            self._routes.clear()
+            self._forget_routes()
 
     def _choose(
         self, partition: int | None, needs_proposer: bool, is_local: bool, tried: Collection[str], now: float
-    ) -> Route:
+    ) -> Choice:
         def objections(name: str) -> tuple[bool, bool, bool]:
             # The local quorums of another region do not intersect those of this client's other requests.
             node = self._nodes.get(name)
@@ -258,15 +285,15 @@ class Router:
             for node in replicas:
                 exact = Target(node.name, core_of(partition, node.salt, node.cores) if node.cores > 1 else 0)
                 if exact in self._open:
-                    return Route(exact, False)
+                    return Choice(exact, False)
                 other = next((target for target in self._open if target.node == node.name), None)
                 is_improving = is_improving or self._want(
                     exact, _advertised(node) or (other and self._open[other]), now
                 )
                 if other:
-                    return Route(other, False)
+                    return Choice(other, False)
         best = min(self._open, key=lambda target: objections(target.node), default=None)
-        return Route(best, best is None or any(objections(best.node)))
+        return Choice(best, best is None or any(objections(best.node)))
 
     def _want_standby(self, now: float) -> None:
         """Asks for a connection to a second live node, which requests without a key would otherwise never open."""

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from . import _commands
 from ._config import DEFAULT_PORT, Address
+from ._effects import Send
 from ._protocol import MAGIC, PROGRESS, SHUTTING_DOWN, U16, U32, U64, WRITES, Reader, Request, Welcome
 from .errors import PermissionDenied, ProtocolError, ServerError, TLSError, Unavailable
 
@@ -34,7 +35,9 @@ class Exchange:
     """Requests that are pipelined on one connection. It times out if none of them is answered for `timeout` seconds."""
 
     __slots__ = (
+        "attempts",
         "deadline",
+        "is_submitted",
         "on_done",
         "ping_timeout",
         "remaining",
@@ -47,9 +50,18 @@ class Exchange:
     )
 
     def __init__(
-        self, requests: list[Request[Any]], timeout: float, ping_timeout: float, now: float, waits: bool = False
+        self,
+        requests: list[Request[Any]],
+        timeout: float,
+        ping_timeout: float,
+        now: float,
+        waits: bool = False,
+        attempts: list[Send] | None = None,
     ) -> None:
         self.requests = requests
+        # How each request is sent, if it belongs to a call.
+        self.attempts = attempts
+        self.is_submitted = False
         # Whether a request may stay in the node's queue for a key until the timeout.
         self.waits = waits
         self.timeout = timeout
@@ -122,6 +134,7 @@ class Session:
         return bool(self._unsent or self._unsent_waiters)
 
     def submit(self, exchange: Exchange) -> None:
+        exchange.is_submitted = True
         self._exchanges.add(exchange)
         (self._unsent_waiters if exchange.waits else self._unsent).append(exchange)
         if self.is_closed:
@@ -136,6 +149,12 @@ class Session:
                 error = exchange.responses[index] = Unavailable(f"{self.address}: {reason}")
                 error.nothing_written = self._is_shut_down or index >= exchange.sent or request.kind not in WRITES
         self._finish(exchange)
+
+    def transfer_time(self, exchange: Exchange, now: float) -> float:
+        """Returns for how long the timeout of an exchange has stood still, including the current transfer."""
+        if self._transfer and exchange.remaining:
+            return exchange.transfer_time + self._transfer.time_since_progress(now)
+        return exchange.transfer_time
 
     def close(self, reason: str) -> None:
         self.is_closed = True
@@ -166,7 +185,8 @@ class Session:
                 self._last_id += 1
                 request_id = self._last_id
                 # The node gives up a little earlier than the client, so that its more precise error arrives in time.
-                frame = exchange.requests[index].encode(request_id, 0.9 * left, now)
+                attempt = exchange.attempts[index] if exchange.attempts else None
+                frame = exchange.requests[index].encode(request_id, 0.9 * left, now, attempt)
                 if self._sent_bytes + len(frame) - self._delivered_bytes > LARGE_UPLOAD_BYTES and not self._ping:
                     frames.append(self._encode_ping(now))
                 frames.append(frame)

@@ -2,13 +2,12 @@
 
 import contextlib
 import inspect
-import math
 import select
 import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from time import monotonic
 from typing import Any
 
@@ -84,7 +83,7 @@ class SocketConnection(Connection):
             self.session.close(str(error))
 
 
-def _wait_for_io(connections: list[SocketConnection], timeout: float) -> None:
+def _wait_for_io(connections: Collection[SocketConnection], timeout: float) -> None:
     # `select` cannot handle high file descriptors, but Windows has nothing else.
     if hasattr(select, "poll"):
         poll = select.poll()
@@ -118,23 +117,27 @@ class ThreadBackend(Backend):
             raise
         return SocketConnection(endpoint, session, sock)
 
-    async def exchange(self, exchanges: dict[SocketConnection, Exchange]) -> None:
+    async def race(self, exchanges: dict[SocketConnection, Exchange], until: float) -> None:
         for connection, exchange in exchanges.items():
-            connection.session.submit(exchange)
-        active = [connection for connection, exchange in exchanges.items() if exchange.remaining]
+            if not exchange.is_submitted:
+                connection.session.submit(exchange)
         # Timeouts go by the time of the last read, so that the node is not blamed while this thread waits for the GIL.
         read_at = monotonic()
-        while active:
-            due = math.inf
-            for connection in active:
+        while True:
+            due, is_over = until, False
+            for connection, exchange in exchanges.items():
                 connection.write(monotonic())
                 due = min(due, connection.session.check_timeouts(read_at))
-            if all(exchanges[connection].remaining for connection in active):
-                _wait_for_io(active, max(due - monotonic(), 0.001))
+                is_over = is_over or not exchange.remaining
+            if is_over:
+                return
+            _wait_for_io(exchanges, max(due - monotonic(), 0.001))
             read_at = monotonic()
-            for connection in active:
+            for connection, exchange in exchanges.items():
                 connection.read()
-            active = [connection for connection in active if exchanges[connection].remaining]
+                is_over = is_over or not exchange.remaining
+            if is_over or read_at >= until:
+                return
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)

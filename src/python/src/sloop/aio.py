@@ -11,7 +11,7 @@ from . import _commands
 from ._asyncio import AsyncioBackend
 from ._changes import BaseChanges, ChangePage
 from ._commands import Quorum
-from ._config import DEFAULT_TIMEOUT, Config
+from ._config import DEFAULT_HEDGE_PERCENT, DEFAULT_TIMEOUT, Config
 from ._core import Core, Listing
 from ._lock import BaseLock
 from ._pipeline import BasePipeline
@@ -49,8 +49,9 @@ class AsyncClient:
         tls_ca: str | os.PathLike[str] | None = None,
         ssl_context: ssl.SSLContext | None = None,
         routing: bool = True,
+        hedge_percent: int = DEFAULT_HEDGE_PERCENT,
     ) -> None:
-        self._config = Config(nodes, token, timeout, tls_ca, ssl_context, routing)
+        self._config = Config(nodes, token, timeout, tls_ca, ssl_context, routing, hedge_percent)
         self._state: tuple[AsyncioBackend, Core] | None = None
         self._pid = os.getpid()
         self._is_closed = False

@@ -10,7 +10,7 @@ from typing import Any, Concatenate, Self
 from . import _commands
 from ._changes import BaseChanges, ChangePage
 from ._commands import Quorum
-from ._config import DEFAULT_TIMEOUT, Config
+from ._config import DEFAULT_HEDGE_PERCENT, DEFAULT_TIMEOUT, Config
 from ._core import Core, Listing
 from ._lock import BaseLock
 from ._pipeline import BasePipeline
@@ -45,6 +45,8 @@ class Client:
         tls_ca: The path of the CA certificate that signed the nodes' certificates. It enables TLS.
         ssl_context: Enables TLS with your own settings, instead of `tls_ca`.
         routing: Whether to connect to the replicas of each key. If false, the client uses one of `nodes` at a time.
+        hedge_percent: The maximum percentage of requests that also go to a second node because the first is slow. One
+            further hedge per second is always allowed, as is any around an unresponsive node. 0 disables hedging.
 
     Raises:
         ArgumentError: If an argument is invalid, or `tls_ca` cannot be loaded.
@@ -59,8 +61,9 @@ class Client:
         tls_ca: str | os.PathLike[str] | None = None,
         ssl_context: ssl.SSLContext | None = None,
         routing: bool = True,
+        hedge_percent: int = DEFAULT_HEDGE_PERCENT,
     ) -> None:
-        self._config = Config(nodes, token, timeout, tls_ca, ssl_context, routing)
+        self._config = Config(nodes, token, timeout, tls_ca, ssl_context, routing, hedge_percent)
         # The state for each process ID. A forked child must use neither its parent's sockets nor its operation IDs.
         self._cores: dict[int, Core] = {}
         self._is_closed = False

@@ -33,6 +33,8 @@ class Error(Exception):
 
     nothing_written: bool = True
     retryable: bool = False
+    # The message before the client has added that nothing was written.
+    _unexplained: str = ""
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The default would call the constructor with only the message.
@@ -91,8 +93,8 @@ class ServerError(Error):
         self.second = second
         self.message = message
         self.nothing_written = code < 200
-        # Code 101 is a full disk, which takes an operator to fix. Code 200 is a missed quorum.
-        self.retryable = 100 <= code <= 200 and code != 101
+        # A full disk (101) takes an operator to fix, and an old operation ID (108) stays old. 200 is a missed quorum.
+        self.retryable = 100 <= code <= 200 and code not in (101, 108)
 
 
 class AuthenticationError(ServerError):

@@ -20,6 +20,7 @@ mod signals;
 mod config;
 mod logging;
 mod reload;
+mod tether;
 mod serve;
 mod migrate;
 mod supervisor;
@@ -130,7 +131,10 @@ pub fn runs_user_command(mut arguments: impl Iterator<Item = OsString>) -> bool 
 
 /// Runs a command line that includes the program name, and returns the exit code.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let arguments = Vec::from_iter(arguments);
+    let mut arguments = Vec::from_iter(arguments);
+    if let Err(error) = tether::attach(&mut arguments) {
+        return finish(Err(error));
+    }
     if arguments.get(1).is_some_and(|word| word == supervisor::SUBCOMMAND) {
         return finish(supervisor::main(&arguments[2..]));
     }

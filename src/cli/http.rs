@@ -6,12 +6,12 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
 use sloop_admin_api::client::{Endpoint, HttpResponse, Request, RequestError, StatusCode};
-use sloop_client::failover::{is_unreachable, race, resolve};
+use sloop_client::failover::{Obstacle, is_unreachable, race, resolve};
 use sloop_tls::ClientTls;
 use tokio::time;
 
 use super::command::{CliError, CommandOutput};
-use super::options::{AdminArgs, TOKEN_HINT, connect_error, tls_error, token};
+use super::options::{AdminArgs, TOKEN_HINT, connect_error, token};
 use super::terminal::escape;
 
 /// How often a command polls a node while it waits for something.
@@ -55,7 +55,9 @@ impl AdminClient {
         timeout: Duration,
     ) -> Result<HttpResponse, CliError> {
         let deadline = time::Instant::now() + timeout;
-        let addresses = resolve(&self.address, timeout).await.map_err(|why| connect_error(&self.url(), why))?;
+        let addresses = resolve(&self.address, timeout)
+            .await
+            .map_err(|why| connect_error(&self.url(), Obstacle::Unresolved, why))?;
         let exchange = async {
             let endpoint = self.endpoint(self.choose(addresses, timeout).await?);
             let request = if body.is_some() { Request::post(path) } else { Request::get(path) };
@@ -128,12 +130,15 @@ impl AdminClient {
     /// Builds the error for an address at which no node responds.
     fn unreachable(&self, error: &RequestError) -> CliError {
         let url = self.url();
-        tls_error(&url, error).unwrap_or_else(|| {
-            CliError::failure(format!(
+        match error {
+            RequestError::Connect(cause) if Obstacle::of(cause) == Obstacle::Tls => {
+                connect_error(&url, Obstacle::Tls, error)
+            }
+            _ => CliError::failure(format!(
                 "no response from {url}: {error}. Pass the HTTP address of a node with --http, which is usually one \
                  port above its --addr"
-            ))
-        })
+            )),
+        }
     }
 
     /// Builds the error for a rejected request, with the node's message.

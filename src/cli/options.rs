@@ -6,9 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand};
-use sloop_client::failover::{UNRESOLVED, resolve};
-use sloop_tls::{ClientTls, ERROR_PREFIX};
-use sloop_wire::codec::BAD_MAGIC;
+use sloop_client::failover::{Obstacle, resolve};
+use sloop_tls::ClientTls;
 use sloop_wire::duration::parse_duration;
 
 use super::command::{CliError, block_on};
@@ -30,31 +29,26 @@ pub(super) const TOKEN_HINT: &str = "set it with --token, SLOOP_TOKEN or SLOOP_T
 /// The hint to show when a node requires TLS.
 pub(super) const TLS_HINT: &str = "pass the CA of its certificate with --tls-ca or SLOOP_TLS_CA";
 
-/// Returns the error for a failed TLS handshake, or `None` if `why` is a different kind of failure.
-pub(super) fn tls_error(node: &str, why: &impl Display) -> Option<CliError> {
-    why.to_string().starts_with(ERROR_PREFIX).then(|| CliError::failure(format!("cannot connect to {node}: {why}")))
-}
-
 /// Returns the error for a failed connection attempt.
-pub(super) fn connect_error(node: &str, why: impl Display) -> CliError {
-    if let Some(failed) = tls_error(node, &why) {
-        return failed;
-    }
-    if why.to_string().starts_with(UNRESOLVED) {
-        return CliError::failure(format!("cannot connect to {node}: {why}. Check the name, or pass an IP address"));
-    }
-    if why.to_string().contains(BAD_MAGIC) {
-        let advice = "--addr needs the port of a node's `listen` setting, which is 7600 by default";
-        return CliError::failure(format!("cannot connect to {node}: {why}. {advice}"));
-    }
-    CliError::failure(format!(
-        "no node responds at {node}: {why} (start one with `sloop dev`, or choose another with --addr)"
-    ))
+pub(super) fn connect_error(node: &str, obstacle: Obstacle, why: impl Display) -> CliError {
+    CliError::failure(match obstacle {
+        Obstacle::Tls => format!("cannot connect to {node}: {why}"),
+        Obstacle::Unresolved => format!("cannot connect to {node}: {why}. Check the name, or pass an IP address"),
+        Obstacle::WrongProtocol => format!(
+            "cannot connect to {node}: {why}. --addr needs the port of a node's `listen` setting, which is 7600 by \
+             default"
+        ),
+        Obstacle::Other => {
+            format!("no node responds at {node}: {why} (start one with `sloop dev`, or choose another with --addr)")
+        }
+    })
 }
 
 /// Returns the first address of a `host:port`. It must not be called from asynchronous code.
 pub(super) fn first_address(node: &str) -> Result<SocketAddr, CliError> {
-    block_on(async { Ok(resolve(node, LOOKUP_TIMEOUT).await.map_err(|why| connect_error(node, why))?[0]) })
+    block_on(async {
+        Ok(resolve(node, LOOKUP_TIMEOUT).await.map_err(|why| connect_error(node, Obstacle::Unresolved, why))?[0])
+    })
 }
 
 /// A command together with global options, which may appear anywhere among the command's own options.

@@ -191,7 +191,7 @@ impl Client {
                 Err(error) => error,
             };
             replies.push(Err(error.clone().into()));
-            let is_shed = matches!(Failure::of(&error).cause, Cause::Overloaded(_) | Cause::Late | Cause::TooLarge);
+            let is_shed = matches!(Failure::of(&error).cause, Cause::Overloaded(_) | Cause::Late(_) | Cause::TooLarge);
             let request = ClientRequest::Single(request.clone());
             let alone = async move { (index, into_reply(driver.continue_alone(&request, error).await)) };
             if is_shed {

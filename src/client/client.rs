@@ -17,6 +17,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use super::config::{ClientConfig, IntoAddrs};
 use super::connection::{self, MAX_QUEUED_REQUESTS};
 use super::error::{Error, Result};
+use super::failover::DialError;
 use super::hedge::SharedHedger;
 use super::pool::Pool;
 use super::reach::Reach;
@@ -64,7 +65,13 @@ impl ClientConfig {
     ///
     /// # Errors
     /// [`Error::Connection`] if no node is reachable, and [`Error::Server`] if a node rejects the handshake.
-    pub async fn connect(mut self) -> Result<Client> {
+    pub async fn connect(self) -> Result<Client> {
+        Ok(self.dial().await?)
+    }
+
+    /// Connects like [`ClientConfig::connect`], and tells the obstacle if that fails.
+    #[doc(hidden)]
+    pub async fn dial(mut self) -> std::result::Result<Client, DialError> {
         let ids = IdGenerator::new()?;
         // Nodes discovered from the ring are dialed by IP address, so also accept certificates for the seed hosts.
         #[cfg(feature = "tls")]

@@ -34,7 +34,7 @@ use tracing::{debug, warn};
 use super::clock::TransferClock;
 use super::config::ClientConfig;
 use super::error::{Error, Result};
-use super::failover::{is_unreachable, race, resolve};
+use super::failover::{DialError, Obstacle, is_unreachable, race, resolve};
 use super::ring::Target;
 use super::transport::{self, Reader, Socket, Writer};
 
@@ -173,7 +173,7 @@ pub(super) fn requests_mut(request: &mut ClientRequest) -> &mut [Request] {
 /// Attempts start 250 ms apart, so an unresponsive node does not block the next one.
 ///
 /// Fails immediately if a node rejects the token or the protocol version, because the others would reject it too.
-pub(super) async fn connect(config: &ClientConfig, start: usize, others: Vec<String>) -> Result<Connection> {
+pub(super) async fn connect(config: &ClientConfig, start: usize, others: Vec<String>) -> Dialed {
     let count = config.nodes.len();
     let seeds = (start..start + count).map(|i| i % count).map(|i| (Some(i), config.nodes[i].clone()));
     let others = others.into_iter().filter(|node| !config.nodes.contains(node)).map(|node| (None, node));
@@ -182,16 +182,19 @@ pub(super) async fn connect(config: &ClientConfig, start: usize, others: Vec<Str
         let attempt = connect_to(config, seed_index, node, config.core);
         attempts.push(async move {
             match attempt.await {
-                Err(error) if !is_fatal(&error) => Err(error),
+                Err(failure) if !is_fatal(&failure.error) => Err(failure),
                 outcome => Ok(outcome),
             }
         });
     }
     race(attempts).await.unwrap_or_else(|errors| {
         let first = errors.into_iter().next();
-        Err(first.unwrap_or_else(|| Error::connection("client", "the list of nodes is empty", false)))
+        Err(first.unwrap_or_else(|| Error::connection("client", "the list of nodes is empty", false).into()))
     })
 }
+
+/// The outcome of a connection attempt.
+type Dialed = std::result::Result<Connection, DialError>;
 
 /// Returns whether every other node would reject the handshake in the same way.
 fn is_fatal(error: &Error) -> bool {
@@ -205,7 +208,7 @@ pub(super) fn connect_to(
     seed_index: Option<usize>,
     address: String,
     core: Option<CoreId>,
-) -> impl Future<Output = Result<Connection>> + use<> {
+) -> impl Future<Output = Dialed> + use<> {
     let lookup = resolve(&address, config.lookup_timeout);
     let config = config.clone();
     async move { connect_to_resolved(&config, seed_index, address, lookup.await, core).await }
@@ -217,16 +220,16 @@ async fn connect_to_resolved(
     address: String,
     resolved: std::result::Result<Vec<SocketAddr>, String>,
     core: Option<CoreId>,
-) -> Result<Connection> {
-    let failed = |reason: String| Error::connection(&address, reason, false);
+) -> Dialed {
+    let failed = |obstacle, reason: String| DialError { error: Error::connection(&address, reason, false), obstacle };
     if address.contains(['/', ' ', ';'])
         || address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err())
     {
         let reason = "not of the form HOST:PORT, such as 127.0.0.1:7600";
-        return Err(Error::connection(&format!("{address:?}"), reason, false));
+        return Err(Error::connection(&format!("{address:?}"), reason, false).into());
     }
     let mut attempts = Vec::new();
-    for socket_address in resolved.map_err(failed)? {
+    for socket_address in resolved.map_err(|reason| failed(Obstacle::Unresolved, reason))? {
         let config = config.clone();
         let address = address.clone();
         attempts.push(async move {
@@ -241,11 +244,14 @@ async fn connect_to_resolved(
         });
     }
     let outcome = race(attempts).await.map_err(|errors| match errors.into_iter().min_by_key(is_unreachable) {
-        Some(error) => error.downcast().map_or_else(|error| failed(error.to_string()), Error::Server),
-        None => Error::disconnected(false),
+        Some(error) => match error.downcast() {
+            Ok(rejection) => Error::Server(rejection).into(),
+            Err(error) => failed(Obstacle::of(&error), error.to_string()),
+        },
+        None => Error::disconnected(false).into(),
     });
     let (peer, outcome) = outcome?;
-    let (stream, welcome, read_buffer, connect_time) = outcome?;
+    let (stream, welcome, read_buffer, connect_time) = outcome.map_err(Error::Server)?;
     debug!(node = address, name = welcome.node, core = welcome.core.0, "connected");
     let (reader, writer) = stream.into_split();
     let remote = Arc::new(SharedConnectionState {

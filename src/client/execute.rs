@@ -1,13 +1,13 @@
 //! The entry points of all requests, which give writes their operation IDs and start a [`Driver`].
 
 use sloop_hedging::call::Input;
-use sloop_wire::message::{ClientRequest, ClientResponse, Reply, Request};
+use sloop_wire::message::{ClientRequest, ClientResponse, OperationNumber, Reply, Request};
 use tracing::{Instrument, Span, debug_span};
 
 use super::client::Client;
 use super::driver::Driver;
 use super::error::{Error, Result};
-use super::writers::{Writer, disambiguate};
+use super::writers::Writer;
 
 impl Client {
     /// Sends a single request and waits for its reply.
@@ -20,7 +20,7 @@ impl Client {
                 return Box::pin(self.write_as(&self.shared.writers.take(key), request)).await;
             }
             if let Some(Some(id)) = request.operation_mut() {
-                disambiguate(id);
+                OperationNumber::escape(id);
             }
             // The application may have sent its own ID before.
             if let Some(options) = request.options_mut() {

@@ -6,15 +6,63 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::thread;
 use std::time::Duration;
 
+use sloop_wire::DecodeError;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::error::Error;
+
 /// How long an attempt runs before the next one starts alongside it.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// The prefix of every error message from [`resolve`].
-pub const UNRESOLVED: &str = "the host name could not be resolved";
+/// What has kept a connection from opening, as far as users need different advice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// The host name has no address.
+    Unresolved,
+    /// The TLS handshake has failed.
+    Tls,
+    /// The server speaks another protocol.
+    WrongProtocol,
+    /// Nothing responds, or a node has rejected the handshake.
+    Other,
+}
+
+/// The error of a connection attempt, with its [`Obstacle`].
+#[derive(Debug)]
+pub struct DialError {
+    /// The error for the application.
+    pub error: Error,
+    /// Its cause.
+    pub obstacle: Obstacle,
+}
+
+impl Obstacle {
+    /// Classifies the error of a handshake.
+    pub fn of(error: &io::Error) -> Obstacle {
+        match error.get_ref() {
+            #[cfg(feature = "tls")]
+            Some(cause) if cause.is::<sloop_tls::TlsError>() => Obstacle::Tls,
+            Some(cause) if matches!(cause.downcast_ref(), Some(DecodeError::BadMagic { .. })) => {
+                Obstacle::WrongProtocol
+            }
+            _ => Obstacle::Other,
+        }
+    }
+}
+
+impl From<Error> for DialError {
+    fn from(error: Error) -> DialError {
+        DialError { error, obstacle: Obstacle::Other }
+    }
+}
+
+impl From<DialError> for Error {
+    fn from(failure: DialError) -> Error {
+        failure.error
+    }
+}
 
 /// Starts to look up a `host:port`, and returns a future for its addresses, of which there is at least one. `limit`
 /// counts from this call.
@@ -42,7 +90,7 @@ pub fn resolve(address: &str, limit: Duration) -> impl Future<Output = Result<Ve
             (_, Ok(_)) => "it has no address".to_owned(),
             (_, Err(_)) => format!("no response from the name server within {} ms", limit.as_millis()),
         };
-        Err(format!("{UNRESOLVED}: {reason}"))
+        Err(format!("the host name could not be resolved: {reason}"))
     }
 }
 

@@ -246,7 +246,7 @@ impl Pool {
             let is_connected = self.usable_connections().any(|(_, handle)| handle.remote.address == *address);
             if !is_connected && self.dialing_seeds.insert(index) {
                 let connection = connect_to(&self.config, Some(index), address.clone(), self.config.core);
-                self.tasks.spawn(async move { TaskResult::Seed(index, connection.await) });
+                self.tasks.spawn(async move { TaskResult::Seed(index, connection.await.map_err(Error::from)) });
                 self.searches_wait_until = self.searches_wait_until.max(now + wait);
             }
         }
@@ -344,7 +344,7 @@ impl Pool {
             let config = self.config.clone();
             self.tasks.spawn(async move {
                 let connection = connect_to(&config, None, address, (!is_any_core).then_some(to.core)).await;
-                TaskResult::Connected { to, is_any_core, connection }
+                TaskResult::Connected { to, is_any_core, connection: connection.map_err(Error::from) }
             });
         }
     }
@@ -363,7 +363,8 @@ impl Pool {
         let config = self.config.clone();
         let start = self.next_seed;
         let others = self.table.topology.as_ref().map(|topology| topology.addresses()).unwrap_or_default();
-        self.tasks.spawn(async move { TaskResult::Discovered(connect(&config, start, others).await) });
+        self.tasks
+            .spawn(async move { TaskResult::Discovered(connect(&config, start, others).await.map_err(Error::from)) });
     }
 
     /// Hands an open connection to the waiting requests.

@@ -108,7 +108,7 @@ impl Writer {
     pub(super) fn next_id(&self) -> OperationId {
         let mut state = self.writers.state();
         state.last = state.last.saturating_add(1).max(state.now());
-        OperationNumber { writer: state.first.wrapping_add(self.slot.into()), number: state.last }.into()
+        OperationNumber { writer: state.first.wrapping_add(self.slot.into()), number: state.last }.pack()
     }
 
     /// Corrects the estimate of the cluster time from the outcome of an attempt, which has taken `round_trip`.
@@ -135,17 +135,6 @@ impl Drop for Writer {
 
 fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
-}
-
-/// Lengthens a caller's ID if a node would take it for an [`OperationNumber`], although its number is not a time within
-/// a day from now. One in 4,096 random IDs of 16 bytes is like that.
-pub(super) fn disambiguate(id: &mut OperationId) {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let is_far = |number| Duration::from_micros(number).abs_diff(now) > Duration::from_hours(24);
-    let operation = OperationNumber::of(id);
-    if OperationNumber::from_id(id) == Some(operation) && is_far(operation.number) {
-        *id = OperationId::new([id.as_bytes(), &[0]].concat()).expect("an ID may have 17 bytes");
-    }
 }
 
 #[cfg(test)]

@@ -20,8 +20,8 @@ pub enum Cause {
     Gone,
     /// The node has shed the request, and asks for this delay.
     Overloaded(Duration),
-    /// The request was in transit for too long.
-    Late,
+    /// The request was in transit for this long, which is too long.
+    Late(Duration),
     /// The coordinator has reached too few replicas. It may be cut off from the others.
     NoQuorum,
     /// Several replicas have answered the lookup of a patch, and lack it.
@@ -51,7 +51,7 @@ impl Failure {
             ServerError::Overloaded { retry_after_ms, .. } => {
                 Cause::Overloaded(Duration::from_millis(retry_after_ms.into()))
             }
-            ServerError::TooLate { .. } => Cause::Late,
+            ServerError::TooLate { waited_ms } => Cause::Late(Duration::from_millis(waited_ms.into())),
             ServerError::PatchNotFound { needed: 2.. } => Cause::NotFound,
             ServerError::NoMajority { .. } | ServerError::QuorumNotMet { .. } | ServerError::PatchNotFound { .. } => {
                 Cause::NoQuorum
@@ -84,7 +84,7 @@ impl Cause {
     /// Returns whether a forwarding node passes the request on to another coordinator. It leaves overload and stale
     /// replicas to the client, which can wait.
     pub fn is_fault_of_coordinator(self) -> bool {
-        matches!(self, Cause::Gone | Cause::Late | Cause::NoQuorum | Cause::NotFound | Cause::Disk)
+        matches!(self, Cause::Gone | Cause::Late(_) | Cause::NoQuorum | Cause::NotFound | Cause::Disk)
     }
 }
 

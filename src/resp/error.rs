@@ -18,12 +18,14 @@ const MAX_QUOTED_BYTES: usize = 128;
 
 const UNSUPPORTED: &str = "UNSUPPORTED ";
 const SEE_MANUAL: &str = ": see docs/redis.md";
-const UNKNOWN_COMMAND: &str = "ERR unknown command ";
-const EXEC_ABORT_BECAUSE: &str = "EXECABORT Transaction discarded because of: ";
 
-/// An error reply: a code in upper case, followed by a message.
+/// An error reply: a code in upper case, followed by a message. Decisions depend only on the code.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Error(Cow<'static, str>);
+pub struct Error {
+    text: Cow<'static, str>,
+    /// Whether this is a rejection, although clients expect one of Redis's own codes for it.
+    is_disguised_rejection: bool,
+}
 
 #[expect(missing_docs, reason = "the messages describe the errors")]
 impl Error {
@@ -57,12 +59,12 @@ impl Error {
 
 impl Error {
     const fn fixed(text: &'static str) -> Error {
-        Error(Cow::Borrowed(text))
+        Error { text: Cow::Borrowed(text), is_disguised_rejection: false }
     }
 
     /// Creates an error from a text that starts with its code, such as `ERR`.
     pub fn new(text: impl Into<Cow<'static, str>>) -> Error {
-        Error(text.into())
+        Error { text: text.into(), is_disguised_rejection: false }
     }
 
     /// Translates the failure of a request. `TRYAGAIN` means that nothing was written, and `UNCERTAIN` that the write
@@ -98,21 +100,28 @@ impl Error {
 
     /// Returns the reason of an `UNSUPPORTED` error, or `None` for any other error.
     pub fn unsupported_reason(&self) -> Option<&str> {
-        Some(self.0.strip_prefix(UNSUPPORTED)?.trim_end_matches(SEE_MANUAL))
+        Some(self.text.strip_prefix(UNSUPPORTED)?.trim_end_matches(SEE_MANUAL))
     }
 
     pub(crate) fn unknown_command(name: &str) -> Error {
-        Error::new(format!("{UNKNOWN_COMMAND}'{name}': sloop supports only the commands in docs/redis.md"))
+        let text = format!("ERR unknown command '{name}': sloop supports only the commands in docs/redis.md");
+        Error { is_disguised_rejection: true, ..Error::new(text) }
+    }
+
+    /// Returns whether this is a rejection that [`Error::rejection_in`] does not find, because it has another code.
+    pub(crate) fn is_disguised_rejection(&self) -> bool {
+        self.is_disguised_rejection
     }
 
     /// Returns the reply to an EXEC that has changed no key because of this error.
     pub fn abort_exec(self) -> Error {
-        Error::new(format!("{EXEC_ABORT_BECAUSE}{self}"))
+        let text = format!("EXECABORT Transaction discarded because of: {self}");
+        Error { is_disguised_rejection: self.is_unsupported() || self.is_disguised_rejection, ..Error::new(text) }
     }
 
     /// Returns the reply to an EXEC that has run into this error, and may have changed keys.
     pub fn uncertain_exec(self) -> Error {
-        let cause = self.0.trim_start_matches("UNCERTAIN ");
+        let cause = self.text.trim_start_matches("UNCERTAIN ");
         Error::new(format!("UNCERTAIN the transaction failed, but some of its keys may have been written: {cause}"))
     }
 
@@ -134,14 +143,11 @@ impl Error {
         is_failure.then(|| Error::new(String::from_utf8_lossy(text).into_owned()))
     }
 
-    /// Returns the error in an encoded reply if it is a rejection or reports an unknown command. It takes the encoded
-    /// form because that is how the reply of a program arrives from its proposer.
+    /// Returns the error in an encoded reply if its code is `UNSUPPORTED`. It takes the encoded form because that is how
+    /// the reply of a program arrives from its proposer.
     #[inline]
     pub fn rejection_in(reply: &[u8]) -> Option<Error> {
-        let text = reply.strip_prefix(b"-")?.trim_ascii_end();
-        let cause = text.strip_prefix(EXEC_ABORT_BECAUSE.as_bytes()).unwrap_or(text);
-        let is_rejection = [UNSUPPORTED, UNKNOWN_COMMAND].iter().any(|start| cause.starts_with(start.as_bytes()));
-        is_rejection.then(|| Error::new(String::from_utf8_lossy(text).into_owned()))
+        Error::failure_in(reply).filter(Error::is_unsupported)
     }
 
     /// Rejects a reply that would exceed `max` bytes.
@@ -159,13 +165,13 @@ impl Error {
 
     /// Appends the error to `out`.
     pub fn put(&self, out: &mut BytesMut) {
-        put_line(out, b'-', self.0.as_bytes());
+        put_line(out, b'-', self.text.as_bytes());
     }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(&self.text)
     }
 }
 

@@ -11,7 +11,7 @@ use rustls::{ClientConfig, ClientConnection, version::TLS13};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::error::{FileError, with_prefix};
+use super::error::{FileError, as_tls_error};
 use super::pem::parse_certificates;
 use super::roots::Roots;
 use super::session::Session;
@@ -73,7 +73,7 @@ impl ClientTls {
     pub async fn connect(&self, address: &str, socket: TcpStream) -> io::Result<Socket> {
         let connector = TlsConnector::from(Arc::clone(&self.config));
         let stream =
-            connector.connect(server_name(address)?, MeteredStream::unmetered(socket)).await.map_err(with_prefix)?;
+            connector.connect(server_name(address)?, MeteredStream::unmetered(socket)).await.map_err(as_tls_error)?;
         Ok(Socket::tls(stream))
     }
 

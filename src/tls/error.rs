@@ -10,9 +10,11 @@ use std::time::Duration;
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
-/// The prefix of every TLS error that a client reports. It distinguishes a failed handshake from an unreachable
-/// address.
-pub const ERROR_PREFIX: &str = "TLS error: ";
+/// Why TLS has failed for a client. It is the payload of an [`io::Error`], and distinguishes a failed handshake from an
+/// unreachable address.
+#[derive(Debug, thiserror::Error)]
+#[error("TLS error: {0}")]
+pub struct TlsError(String);
 
 /// Why a certificate, key or CA file cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,9 +43,9 @@ pub(super) fn rejected(reason: String) -> Error {
     CertificateError::Other(OtherError(Arc::new(Rejection(reason)))).into()
 }
 
-/// Replaces the message of a TLS error with an explanation that starts with [`ERROR_PREFIX`].
-pub(super) fn with_prefix(error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{ERROR_PREFIX}{}", with_context(error)))
+/// Wraps an explanation of the error in a [`TlsError`].
+pub(super) fn as_tls_error(error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), TlsError(with_context(error).to_string()))
 }
 
 /// Replaces the message of a TLS error with an explanation. Other errors are returned unchanged.

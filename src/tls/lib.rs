@@ -25,7 +25,7 @@ use rustls::crypto::{CryptoProvider, ring};
 use tokio::net::TcpStream;
 
 pub use self::client::ClientTls;
-pub use self::error::{ERROR_PREFIX, FileError};
+pub use self::error::{FileError, TlsError};
 pub use self::server::{EXPIRY_WARNING, ServerTls, TlsConfig, TlsFiles};
 pub use self::session::Session;
 pub use self::socket::{MeteredStream, Reader, Socket, Transport, Writer};

@@ -5,7 +5,7 @@ use std::io::{self, BufRead, ErrorKind, Write};
 use bytes::BytesMut;
 use rustls::Connection;
 
-use super::error::with_prefix;
+use super::error::as_tls_error;
 
 /// Encrypts and decrypts the bytes of one connection. It never blocks.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ impl Session {
             }
             self.connection.read_tls(&mut ciphertext)?;
             let state = self.connection.process_new_packets();
-            let state = state.map_err(|error| with_prefix(io::Error::new(ErrorKind::InvalidData, error)))?;
+            let state = state.map_err(|error| as_tls_error(io::Error::new(ErrorKind::InvalidData, error)))?;
             self.peer_has_closed = state.peer_has_closed();
         }
     }

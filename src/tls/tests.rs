@@ -116,7 +116,7 @@ async fn client_rejects_certificate_from_another_ca() {
     let pki = TestPki::new(&["n1"], DAY);
     let other = TestPki::new(&["n1"], DAY);
     let error = client_error(&other.client_tls(), "n1:7600", &pki.server_tls(None)).await;
-    assert_eq!(error, format!("{ERROR_PREFIX}{UNKNOWN_ISSUER}"));
+    assert_eq!(error, format!("TLS error: {UNKNOWN_ISSUER}"));
 }
 
 #[tokio::test]

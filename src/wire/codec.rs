@@ -25,7 +25,7 @@ pub enum DecodeError {
     UnknownTag { what: &'static str, tag: u64 },
     /// The other side does not speak sloop's protocol. `found` holds the first four bytes that it sent, padded with
     /// zeros.
-    #[error("{BAD_MAGIC}: {}", describe_magic(found))]
+    #[error("not a sloop handshake: {}", describe_magic(found))]
     BadMagic { found: [u8; 4] },
     /// A key, value or operation id is too short or too long.
     #[error(transparent)]
@@ -40,9 +40,6 @@ pub enum DecodeError {
     #[error("layout: {0}")]
     InvalidLayout(#[from] crate::ring::InvalidLayout),
 }
-
-/// The start of the message of [`DecodeError::BadMagic`].
-pub const BAD_MAGIC: &str = "not a sloop handshake";
 
 /// Names the protocol of a reply that begins with these bytes, if it is that of a node's other ports.
 fn describe_magic(found: &[u8; 4]) -> String {

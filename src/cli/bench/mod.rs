@@ -9,22 +9,20 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::json;
-use sloop_loadgen::driver;
 use sloop_loadgen::driver::{Limit, LoadConfig, LoadHandle};
 use sloop_loadgen::ring_watcher;
 use sloop_loadgen::sloop_codec::SloopCodec;
 use sloop_loadgen::stats::RunStats;
 use sloop_loadgen::workload::OpGenerator;
-use sloop_tls::ClientTls;
-use sloop_wire::message::ServerError;
 
 use self::history::{HistoryWriter, Phase};
 pub(crate) use self::options::Bench;
 use self::options::BenchConfig;
 use self::progress::{FinishedRun, wait_with_progress};
-use super::command::{CliError, CommandOutput, print_stderr};
+use super::command::{CliError, CommandOutput, block_on, print_stderr};
+use super::data::{client_config, explain_connect_error};
 use super::format::merge_json;
-use super::options::{TOKEN_HINT, connect_error, first_address};
+use super::options::{ClientArgs, first_address};
 
 /// Minimum pipeline depth during the preload.
 const MIN_PRELOAD_PIPELINE: u16 = 16;
@@ -34,7 +32,7 @@ impl Bench {
         let mut config = self.config()?;
         let codec = SloopCodec::new(self.token()?, config.requests)?;
         config.load.tls = self.client_args().client_tls()?;
-        config.load.addresses = probe_nodes(&self.client_args().addresses()?, config.load.tls.as_ref(), &codec)?;
+        config.load.addresses = probe_nodes(&self.client_args())?;
         if !self.no_routing {
             let router = ring_watcher::start(&config.load.addresses, config.load.tls.as_ref(), &codec);
             let failed = |error| CliError::failure(format!("cannot route requests: {error}; try --no-routing"));
@@ -141,17 +139,14 @@ fn start(
     codec.start(load, history.make_unique(phase, generators), Some(&recorder))
 }
 
-/// Resolves a comma-separated list of addresses, and checks that a node responds at each.
-fn probe_nodes(list: &str, tls: Option<&ClientTls>, codec: &SloopCodec) -> Result<Vec<SocketAddr>, CliError> {
+/// Resolves the addresses, and checks that a node responds at each.
+fn probe_nodes(args: &ClientArgs) -> Result<Vec<SocketAddr>, CliError> {
     let probe = |node: &str| {
         let address = first_address(node)?;
-        match driver::probe(address, tls, codec) {
-            Ok(()) => Ok(address),
-            Err(reason) if reason == ServerError::Unauthorized.to_string() => {
-                Err(CliError::failure(format!("{reason}; {TOKEN_HINT}")))
-            }
-            Err(reason) => Err(connect_error(node, reason)),
-        }
+        let mut config = client_config(args)?;
+        config.nodes = vec![address.to_string()];
+        config.routing = false;
+        block_on(async { config.dial().await.map(|_| address).map_err(explain_connect_error) })
     };
-    list.split(',').map(|node| probe(node.trim())).collect()
+    args.addresses()?.split(',').map(|node| probe(node.trim())).collect()
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use argh::FromArgs;
 use rustix::process::Signal;
+use sloop_client::failover::Obstacle;
 use sloop_client::{Client, Error, Key, ServerError};
 use sloop_wire::message::describe_failed_write;
 use tokio::time::{Instant, sleep, timeout};
@@ -12,7 +13,7 @@ use super::retry::RETRY_DELAY;
 use super::run::{client_config, explain_connect_error, server_error};
 use crate::command::{CliError, block_on, print_stderr};
 use crate::format::key;
-use crate::options::{ClientArgs, parse_duration_arg, tls_error};
+use crate::options::{ClientArgs, parse_duration_arg};
 use crate::supervisor::{self, Signals, signal_exit_code};
 
 /// The exit code if the lock was lost while the command ran.
@@ -116,17 +117,16 @@ async fn connect(node: &ClientArgs, max_wait: Duration) -> Result<Client, CliErr
     let started = Instant::now();
     let mut is_reported = false;
     loop {
-        let error = match config.clone().connect().await {
+        let failure = match config.clone().dial().await {
             Ok(client) => return Ok(client),
-            Err(error) => error,
+            Err(failure) => failure,
         };
         let left = max_wait.saturating_sub(started.elapsed());
-        let is_tls = matches!(&error, Error::Connection { node, reason, .. } if tls_error(node, reason).is_some());
-        if left.is_zero() || is_tls || !error.is_transient() {
-            return Err(explain_connect_error(error));
+        if left.is_zero() || failure.obstacle == Obstacle::Tls || !failure.error.is_transient() {
+            return Err(explain_connect_error(failure));
         }
         if !is_reported {
-            print_stderr(&format!("sloop: note: waiting for a node to respond: {error}"));
+            print_stderr(&format!("sloop: note: waiting for a node to respond: {}", failure.error));
             is_reported = true;
         }
         sleep(RETRY_DELAY.min(left)).await;

@@ -43,6 +43,6 @@ pub(crate) use self::load::Load;
 pub(crate) use self::lock::Lock;
 pub(crate) use self::patch::Patch;
 pub(crate) use self::read::{Get, Siblings};
-pub(crate) use self::run::{run, run_write};
+pub(crate) use self::run::{client_config, explain_connect_error, run, run_write};
 pub(crate) use self::sizes::Sizes;
 pub(crate) use self::write::{Del, Put};

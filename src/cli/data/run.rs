@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
 
 use serde_json::{Value as Json, json};
+use sloop_client::failover::DialError;
 use sloop_client::{Client, ClientConfig, Error, Key, ServerError};
 use sloop_wire::message::describe_failed_write;
 
@@ -52,17 +53,17 @@ pub(crate) fn run_write<C, F: Future<Output = Result<CommandResult, CliError>>>(
 
 fn connect_and_run<F: Future<Output = Result<CommandResult, CliError>>>(
     node: &ClientArgs,
-    explain: fn(Error) -> CliError,
+    explain: fn(DialError) -> CliError,
     command: impl FnOnce(Client) -> F,
 ) -> Result<CommandOutput, CliError> {
-    let result = block_on(async { command(client_config(node)?.connect().await.map_err(explain)?).await })?;
+    let result = block_on(async { command(client_config(node)?.dial().await.map_err(explain)?).await })?;
     for note in &result.notes {
         print_stderr(&format!("sloop: note: {note}"));
     }
     result.output.or_fail(result.error)
 }
 
-pub(super) fn client_config(node: &ClientArgs) -> Result<ClientConfig, CliError> {
+pub(crate) fn client_config(node: &ClientArgs) -> Result<ClientConfig, CliError> {
     let mut config = ClientConfig::new(node.addresses()?);
     if let Some(token) = token(node.token.clone())? {
         config.set_token(&token).map_err(CliError::usage)?;
@@ -77,9 +78,9 @@ pub(super) fn client_config(node: &ClientArgs) -> Result<ClientConfig, CliError>
     Ok(config)
 }
 
-pub(super) fn explain_connect_error(error: Error) -> CliError {
+pub(crate) fn explain_connect_error(DialError { error, obstacle }: DialError) -> CliError {
     match error {
-        Error::Connection { node, reason, .. } => connect_error(&node, reason),
+        Error::Connection { node, reason, .. } => connect_error(&node, obstacle, reason),
         error @ Error::Server(ServerError::Unauthorized) => CliError::failure(format!("{error}; {TOKEN_HINT}")),
         other => other.into(),
     }

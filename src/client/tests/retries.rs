@@ -85,8 +85,8 @@ async fn explicit_operation_id_deduplicates_write() {
 #[tokio::test]
 async fn random_id_that_looks_numbered_deduplicates_write() {
     let (_node, client) = start_node().await;
-    for number in [1 << 40, (1 << 52) - 1] {
-        let id = OperationId::from(crate::OperationNumber { writer: 7, number });
+    for number in [1 << 40, 1_800_000_000_000_000, (1 << 52) - 1] {
+        let id = crate::OperationNumber { writer: 7, number }.pack();
         assert!(!client.put("=a", "1").operation_id(id.clone()).await.unwrap().deduplicated);
         assert!(client.put("=a", "1").operation_id(id).await.unwrap().deduplicated);
     }

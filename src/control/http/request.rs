@@ -417,7 +417,7 @@ fn operation_id(key: &Key, text: &str) -> Result<OperationId> {
     if key.is_linearizable()
         && let Some(numbered) = OperationNumber::from_timed_text(text)
     {
-        return Ok(numbered.into());
+        return Ok(numbered.pack());
     }
     let id = OperationId::new(text).or_else(|_| OperationId::new(hex::encode(sha256(text.as_bytes()))));
     Ok(id.map_err(ServerError::from)?)

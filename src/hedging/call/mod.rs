@@ -175,7 +175,7 @@ impl Call {
             deadline,
             limit: self.limit.max(deadline),
             transfer_time: Duration::ZERO,
-            in_flight: SmallVec::from_iter([(node, since)]),
+            in_flight: SmallVec::from_iter([(node, self.due_at(node).unwrap_or(since))]),
             is_in_batch: true,
             ..self.clone()
         }
@@ -236,6 +236,11 @@ impl Call {
     fn fail(&self) -> Effect {
         let error = if self.is_lookup() { self.unknown } else { None };
         Effect::Fail { error: error.unwrap_or(self.failures - 1), unknown: self.unknown }
+    }
+
+    /// Returns when the attempt at `node` was sent, plus the network time.
+    fn due_at(&self, node: NodeId) -> Option<Instant> {
+        self.in_flight.iter().find(|(other, _)| *other == node).map(|(_, due_at)| *due_at)
     }
 
     fn is_lookup(&self) -> bool {

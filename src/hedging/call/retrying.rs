@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_wire::timeouts::MAX_FAILOVER_DELAY;
+use sloop_wire::timeouts::{MAX_FAILOVER_DELAY, PING_TIMEOUT};
 use sloop_wire::types::NodeId;
 
 use super::{Call, Context, Effect, Id, Kind, Phase, Quorum};
@@ -18,6 +18,9 @@ const OVERLOAD_BACKOFF_FACTOR: u32 = 4;
 /// If this many nodes have failed, the cause is not just one coordinator that is cut off from the cluster.
 const MAX_TRIED: usize = 3;
 
+/// The error of a node's estimate of the time in transit, for which both sides round their clocks to milliseconds.
+const CLOCK_RESOLUTION: Duration = Duration::from_millis(2);
+
 impl Call {
     pub(super) fn on_failure(
         &mut self,
@@ -30,6 +33,11 @@ impl Call {
         self.hedge_at = None;
         self.record(node, failure);
         if let Some(node) = node {
+            // The client's clock stops while its machine is suspended, after which nodes would reject every attempt.
+            // They then report more time in transit than the whole attempt has taken.
+            if let (Cause::Late(transit), Some(due_at)) = (failure.cause, self.due_at(node)) {
+                self.has_send_time &= transit <= (cx.now + cx.route.network_time).since(due_at) + CLOCK_RESOLUTION;
+            }
             self.in_flight.retain(|(other, _)| *other != node);
             if self.is_tracked(cx) {
                 cx.hedger.on_failure(node);
@@ -50,8 +58,6 @@ impl Call {
     fn record(&mut self, node: Option<NodeId>, Failure { cause, may_have_written }: Failure) {
         self.cause = cause;
         self.failures += 1;
-        // The client's clock stops while its machine is suspended, after which nodes would reject every attempt.
-        self.has_send_time &= cause != Cause::Late;
         if self.has_node_failed() {
             self.tried.extend(node);
         }
@@ -102,7 +108,7 @@ impl Call {
             _ if kind == Kind::Proposal && self.has_node_failed() => self.rotate(),
             _ if self.is_searching && self.has_node_failed() => self.discover(cx),
             cause if cause.is_missed_quorum() && self.tried.len() < MAX_TRIED => self.discover(cx),
-            Cause::Gone | Cause::Late | Cause::Overloaded(_) => self.retry_after(self.delay(), cx),
+            Cause::Gone | Cause::Late(_) | Cause::Overloaded(_) => self.retry_after(self.delay(), cx),
             // The node that has taken a patch may be its only holder.
             _ if self.is_lookup() => match self.last_resort.take() {
                 Some(holder) => {
@@ -141,8 +147,11 @@ impl Call {
             // The ring may have arrived meanwhile, and tells whether the default quorum is local.
             _ if !cx.route.may_seek_majority => self.on_coordinator(None, cx),
             Some(node) if self.profile.kind.is_write() => {
+                // A paused node must leave time for the other replicas.
+                let others = replicas.iter().filter(|other| **other != node && !excluded.contains(other)).count();
+                let share = divide(until.since(cx.now), others as u64 + 1).max(PING_TIMEOUT + cx.route.network_time);
                 self.phase = Phase::Pinging { node, excluded, until };
-                Effect::Ping { node, until }
+                Effect::Ping { node, until: until.min(cx.now + share) }
             }
             node => self.on_coordinator(node, cx),
         }

@@ -78,7 +78,7 @@ impl Call {
 
     pub(super) fn on_reply(&mut self, node: NodeId, is_saturated: bool, cx: &mut Context) -> Effect {
         if self.is_tracked(cx)
-            && let Some(&(_, due_at)) = self.in_flight.iter().find(|(other, _)| *other == node)
+            && let Some(due_at) = self.due_at(node)
         {
             let elapsed = cx.now.since(due_at + self.transfer_time);
             let latency = match self.profile.kind {
@@ -145,7 +145,8 @@ impl Call {
             (Kind::Get, false) => Some(divide(self.profile.timeout, 2).min(network_time + cx.hedger.read_delay())),
             // These take longer than a get, so only an unresponsive node is bypassed.
             (Kind::Get | Kind::Changes, _) => Some(network_time + BYPASS_DELAY),
-            (Kind::Write, false) if self.profile.id != Id::None => {
+            // Without a send time, the first node could start the write at any time after its hedge.
+            (Kind::Write, false) if self.profile.id != Id::None && self.has_send_time => {
                 let is_large = self.profile.bytes > LARGE_FRAME_BYTES;
                 let min_wait = if is_large { LARGE_WRITE_HEDGE_DELAY } else { WRITE_HEDGE_DELAY };
                 let max_wait = divide(self.deadline.since(cx.now), 2).saturating_sub(network_time);

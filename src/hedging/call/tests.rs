@@ -166,6 +166,36 @@ fn rejection_of_a_hedge_does_not_deny_the_first_attempt() {
 }
 
 #[test]
+fn only_a_stopped_clock_drops_the_send_time_and_with_it_the_hedge() {
+    for (waited_ms, is_plausible) in [(60, true), (60_000, false)] {
+        let mut client = Client::new();
+        client.start(profile(Kind::Write));
+        client.send(A);
+        client.now = client.now + millis(61);
+        client.fail(A, Failure::of(&ServerError::TooLate { waited_ms }));
+        assert_eq!(client.send(A).has_send_time, is_plausible);
+        assert_eq!(client.call.wake_at() < client.call.deadline(), is_plausible);
+    }
+}
+
+#[test]
+fn paused_replica_leaves_time_for_the_search() {
+    let mut client = Client::new();
+    let replicas = client.route.live_replicas.clone();
+    let discovered = Input::Discovered { connected: replicas.clone(), replicas };
+    client.start(profile(Kind::Patch));
+    client.send(A);
+    client.fail(A, Failure::of(&NO_MAJORITY));
+    let until = client.now + TIMEOUT / 4;
+    assert_eq!(client.handle(discovered.clone()), Effect::Ping { node: B, until });
+    client.now = until;
+    client.handle(Input::Pinged(false));
+    assert_eq!(client.handle(discovered), Effect::Ping { node: C, until: until + TIMEOUT / 4 });
+    client.handle(Input::Pinged(true));
+    assert!(client.send(C).is_strict);
+}
+
+#[test]
 fn request_of_a_batch_inherits_its_unknown_outcome() {
     let mut client = Client::new();
     client.route.may_seek_majority = false;

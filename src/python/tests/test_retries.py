@@ -128,7 +128,7 @@ def test_write_without_operation_id_is_not_strict(proxied, proxy, key):
     assert not flags_of(proxy.writes[0]) & wire.STRICT
 
 
-@pytest.mark.parametrize("number", [1 << 40, (1 << 52) - 1])
+@pytest.mark.parametrize("number", [1 << 40, time.time_ns() // 1000 + 3_600_000_000, (1 << 52) - 1], ids=["past", "near", "future"])
 def test_random_id_that_looks_numbered_applies_once(client, key, number):
     operation = b"anything" + number.to_bytes(8, "little")
     assert [client.add(f"={key}", operation=operation).sum for _ in range(2)] == [1, 1]

@@ -624,7 +624,7 @@ fn clear_deduplicated(reply: &mut Reply) {
 
 fn set_id(request: &mut Request, id: OperationNumber) {
     if let Some(operation) = request.operation_mut() {
-        *operation = Some(id.into());
+        *operation = Some(id.pack());
     }
 }
 

@@ -62,6 +62,9 @@ impl Session {
             if id == CommandId::WATCH && self.multi.is_none() {
                 self.replies.watched = Watched::Failed;
             }
+            if error.is_disguised_rejection() {
+                cx.host.record(Event::Rejection(self.command, &error));
+            }
             self.push_reply(cx, out, |out| error.put(out));
             Next::Continue
         });

@@ -17,6 +17,7 @@ use super::watch::Watched;
 use crate::error::Error;
 use crate::format::Gather;
 use crate::reply::{Protocol, put_null_array};
+use crate::table::CommandId;
 
 /// Where replies go, and what their encoding depends on.
 pub(super) struct Output<'a> {
@@ -149,7 +150,13 @@ impl Replies {
             }
             Err(ServerError::PreconditionFailed { .. }) => put_null_array(out.bytes, out.protocol),
             Err(error) if is_write && error.may_have_written() => Error::from_server(&error, true).put(out.bytes),
-            Err(error) => Error::from_server(&error, false).abort_exec().put(out.bytes),
+            Err(error) => {
+                let error = Error::from_server(&error, false).abort_exec();
+                if error.is_disguised_rejection() {
+                    out.host.record(Event::Rejection(CommandId::EXEC.name(), &error));
+                }
+                error.put(out.bytes);
+            }
         }
     }
 

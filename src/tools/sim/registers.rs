@@ -322,7 +322,7 @@ impl Writer {
     fn next_operation(&mut self, env: &Env) -> OperationId {
         let now = (env.true_time().0 * 1_000).saturating_add_signed(self.clock_offset);
         self.last_number = now.max(self.last_number + 1);
-        OperationNumber { writer: self.id, number: self.last_number }.into()
+        OperationNumber { writer: self.id, number: self.last_number }.pack()
     }
 }
 

@@ -105,6 +105,21 @@ impl OperationNumber {
         Some(OperationNumber { writer: u64::from_le_bytes(*writer), number: u64::from_le_bytes(*number) })
     }
 
+    /// Encodes the operation in the 16 bytes that the protocol reserves for it.
+    #[doc(hidden)]
+    pub fn pack(self) -> OperationId {
+        OperationId::new([self.writer, self.number].map(u64::to_le_bytes).as_flattened()).expect("16 bytes are allowed")
+    }
+
+    /// Lengthens an application's id if it is in the range of [packed](OperationNumber::pack) ones, as one in 4,096
+    /// random ids of 16 bytes is.
+    #[doc(hidden)]
+    pub fn escape(id: &mut OperationId) {
+        if OperationNumber::from_id(id).is_some_and(|operation| operation.number < NUMBER_LIMIT) {
+            *id = OperationId::new([id.as_bytes(), &[0]].concat()).expect("17 bytes are allowed");
+        }
+    }
+
     /// Returns the writer and the number under which a key stores an operation. An id that does not consist of them is
     /// [opaque](OperationNumber::is_opaque).
     pub fn of(id: &OperationId) -> OperationNumber {
@@ -137,9 +152,10 @@ impl OperationNumber {
     }
 }
 
+/// Returns the id as the text `WRITER:NUMBER`, which no random bytes can be taken for.
 impl From<OperationNumber> for OperationId {
-    fn from(OperationNumber { writer, number }: OperationNumber) -> OperationId {
-        OperationId::new([writer, number].map(u64::to_le_bytes).as_flattened()).expect("an id may have 16 bytes")
+    fn from(operation: OperationNumber) -> OperationId {
+        OperationId::new(operation.to_string()).expect("an id may have 41 bytes")
     }
 }
 
@@ -284,7 +300,11 @@ mod tests {
             assert!(OperationNumber::of(&OperationId::new(text).unwrap()).is_opaque(), "{text}");
         }
         let numbered = OperationNumber::from_timed_text("ann:1800000000000000").unwrap();
-        assert_eq!(OperationNumber::of(&numbered.into()), numbered);
+        assert_eq!(OperationNumber::of(&numbered.pack()), numbered);
+        let (mut text, mut random) = (numbered.into(), numbered.pack());
+        OperationNumber::escape(&mut text);
+        OperationNumber::escape(&mut random);
+        assert!(OperationNumber::of(&text) == numbered && OperationNumber::of(&random).is_opaque());
         assert_eq!(OperationNumber::of(&OperationId::new("ann:1800000000000000").unwrap()), numbered);
     }
 
@@ -293,7 +313,7 @@ mod tests {
         let parse = |text: &str| text.parse::<OperationNumber>().ok();
         let operation = OperationNumber { writer: 5, number: 9 };
         assert_eq!(parse(&operation.to_string()), Some(operation));
-        assert_eq!(OperationNumber::from_id(&operation.into()), Some(operation));
+        assert_eq!(OperationNumber::from_id(&operation.pack()), Some(operation));
         assert_ne!(parse("host:a:9").unwrap().writer, parse("host:b:9").unwrap().writer);
         let uuid = "017f22e2-79b0-7cc3-98c4-dc0c0c07398f";
         assert_eq!(parse(uuid).unwrap().number, 1_645_557_742_000_000);

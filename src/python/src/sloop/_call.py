@@ -20,6 +20,8 @@ MIN_BACKOFF, MAX_BACKOFF = 10_000, 500_000
 OVERLOAD_BACKOFF_FACTOR = 4
 # If this many nodes have failed, the cause is not just one coordinator that is cut off from the cluster.
 MAX_TRIED = 3
+# The error of a node's estimate of the time in transit.
+CLOCK_RESOLUTION = 2_000
 # How far transfers can postpone a deadline.
 MAX_TRANSFER_TIME = 480_000_000
 # A write above this size may need noticeable time to cross a slow link.
@@ -110,7 +112,7 @@ class Call:
     def split(self, profile: Profile, node: str, since: int) -> Call:
         """Returns the call of one request of this batch, which has failed at `node`. Its timeout starts at `since`."""
         call = copy.copy(self)
-        call.profile, call._in_flight, call._deadline = profile, {node: since}, since + profile.timeout
+        call.profile, call._in_flight, call._deadline = profile, {node: self._in_flight[node]}, since + profile.timeout
         if call._deadline > self._deadline:
             call._backoff = min(self._backoff, MAX_BACKOFF)
         return call
@@ -192,7 +194,9 @@ class Call:
         self._jitter, self._hedge_at = jitter, None
         self._record(node, failure)
         if node is not None:
-            del self._in_flight[node]
+            sent_at = self._in_flight.pop(node) - self.route.network_time
+            if failure.cause is Cause.LATE:
+                self._has_send_time &= failure.time <= max(now - sent_at, 0) + CLOCK_RESOLUTION
             if self._is_tracked:
                 self._hedger.on_failure(node)
         if self._in_flight and (self.profile.kind in WRITE_KINDS or failure.cause is not Cause.FINAL):
@@ -214,7 +218,9 @@ class Call:
         if self.profile.kind not in WRITE_KINDS:
             return self._on_coordinator(candidates[0], now)
         self._phase, self._pinged = "Pinging", candidates[0]
-        return Ping(self._pinged, self._until)
+        others = sum(node != self._pinged and node not in self._excluded for node in replicas)
+        share = max((self._until - now) // (others + 1), PING_TIMEOUT + self.route.network_time)
+        return Ping(self._pinged, min(self._until, now + share))
 
     def on_pinged(self, has_answered: bool, now: int) -> Effect:
         if has_answered or now >= self._until:
@@ -269,7 +275,7 @@ class Call:
             return min(profile.timeout // 2, network_time + hedger.read_delay)
         if profile.kind in ("Get", "Changes"):
             return network_time + BYPASS_DELAY
-        if profile.kind != "Write" or profile.is_batch or profile.id == "None":
+        if profile.kind != "Write" or profile.is_batch or profile.id == "None" or not self._has_send_time:
             return None
         min_wait = STRAGGLER_TIMEOUT if profile.bytes > LARGE_FRAME_BYTES else WRITE_HEDGE_DELAY
         max_wait = (self._deadline - now) // 2 - network_time
@@ -279,7 +285,6 @@ class Call:
     def _record(self, node: str | None, failure: Failure) -> None:
         self._failure = failure
         self._failures += 1
-        self._has_send_time &= failure.cause is not Cause.LATE
         nodes = () if node is None else (node,)
         if self._has_node_failed():
             self._tried += nodes
@@ -348,7 +353,7 @@ class Call:
 
     def _delay(self) -> int:
         must_wait = self._failure.cause in (Cause.OVERLOADED, Cause.GONE)
-        return max(self._backoff, self._failure.retry_after) if must_wait else 0
+        return max(self._backoff, self._failure.time) if must_wait else 0
 
     def _retry_after(self, delay: int, now: int) -> Effect:
         retry_at = now + delay + delay * self._jitter // 1000

@@ -22,7 +22,7 @@ from ._protocol import Page, Request
 from ._rounds import Rounds
 from ._runs import Runs
 from ._types import Change, Data, Duration, Entry, InspectedEntry, Mergeable, WriteResult, check_no_fields
-from ._writers import Writers, disambiguate
+from ._writers import Writers, escape
 from .errors import Error, ServerError, SiblingsError
 
 # The maximum delay before an update reads a linearizable key again, after a concurrent write has changed it.
@@ -102,7 +102,7 @@ class Core:
                     return self.writers.take(request.key)
                 request.operation = os.urandom(8)
         elif request.operation and request.is_linearizable:
-            request.operation = disambiguate(request.operation)
+            request.operation = escape(request.operation)
         return None
 
     async def update(

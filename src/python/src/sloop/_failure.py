@@ -30,8 +30,8 @@ class Failure(NamedTuple):
 
     cause: Cause
     may_have_written: bool
-    retry_after: int = 0
-    """The delay that an overloaded node asks for, in microseconds."""
+    time: int = 0
+    """The delay that an overloaded node asks for, or how long a late request was in transit, in microseconds."""
 
 
 _CODES = {
@@ -57,4 +57,4 @@ def classify(error: Error, reports_not_found: bool = True) -> Failure:
     if (error.code == wire.PATCH_NOT_FOUND or is_old_not_found) and error.first > 1:
         return Failure(Cause.NOT_FOUND, may_have_written)
     cause = _CAUSES.get(error.code, Cause.UNAVAILABLE if 100 <= error.code < 200 else Cause.FINAL)
-    return Failure(cause, may_have_written, 1000 * error.first if cause is Cause.OVERLOADED else 0)
+    return Failure(cause, may_have_written, 1000 * error.first if cause in (Cause.OVERLOADED, Cause.LATE) else 0)

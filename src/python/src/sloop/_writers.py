@@ -14,15 +14,12 @@ from .errors import ServerError
 MAX_CLOCK_ERROR = 1_000_000
 # A node takes an ID of 16 bytes for a writer and a number if the number is below this.
 NUMBER_LIMIT = 1 << 52
-# How far a caller's own number may be from the current time, in microseconds.
-MAX_NUMBER_DISTANCE = 86_400_000_000
 
 
-def disambiguate(operation: bytes) -> bytes:
-    """Lengthens a caller's ID if it looks numbered only by chance, as one in 4,096 random IDs of 16 bytes does."""
-    number = int.from_bytes(operation[8:], "little")
-    is_far = abs(number - time.time_ns() // 1000) > MAX_NUMBER_DISTANCE
-    return operation + b"\0" if len(operation) == 16 and number < NUMBER_LIMIT and is_far else operation
+def escape(operation: bytes) -> bytes:
+    """Lengthens a caller's ID if it is in the range of numbered ones, as one in 4,096 random IDs of 16 bytes is."""
+    is_reserved = len(operation) == 16 and int.from_bytes(operation[8:], "little") < NUMBER_LIMIT
+    return operation + b"\0" if is_reserved else operation
 
 
 class Writers:

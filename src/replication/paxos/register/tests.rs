@@ -74,7 +74,7 @@ fn value(text: &str) -> Value {
 }
 
 fn numbered(mut request: Request, writer: u64, number: u64) -> Request {
-    *request.operation_mut().unwrap() = Some(OperationNumber { writer, number }.into());
+    *request.operation_mut().unwrap() = Some(OperationNumber { writer, number }.pack());
     request
 }
 

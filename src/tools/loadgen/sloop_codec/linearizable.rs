@@ -36,7 +36,7 @@ impl Writers {
         let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
         self.number = (time.as_micros() as u64).max(self.number + 1);
         let writer = self.first.map(|first| first.wrapping_add(slot.0.into()));
-        let operation = writer.map(|writer| OperationNumber { writer, number: self.number }.into());
+        let operation = writer.map(|writer| OperationNumber { writer, number: self.number }.pack());
         let key = Key::new(request.key()).expect("the key length is valid");
         let mode = match (request, self.revision.take()) {
             (KeyRequest::CompareAndSet { .. }, Some(revision)) => WriteMode::Revision(revision),

@@ -81,7 +81,7 @@ fn operation_id(key: &Key, id: &str, started_at: WallTime) -> OperationId {
         return OperationId::new(id).expect("a short id");
     }
     let OperationNumber { writer, number } = id.parse().expect("a writer and a number");
-    OperationNumber { writer, number: (started_at.0 + number) * 1_000 }.into()
+    OperationNumber { writer, number: (started_at.0 + number) * 1_000 }.pack()
 }
 
 pub(super) fn key(name: &str) -> Key {

@@ -54,7 +54,7 @@ pub(super) fn get() -> Request {
 }
 
 pub(super) fn put(value: &'static str, number: u64) -> Request {
-    let (value, operation) = (Value::new(value).unwrap(), Some(OperationNumber { writer: 1, number }.into()));
+    let (value, operation) = (Value::new(value).unwrap(), Some(OperationNumber { writer: 1, number }.pack()));
     Request::Put(Put { key: key(), value, mode: WriteMode::Blind, operation, options: RequestOptions::default() })
 }
 

@@ -66,6 +66,8 @@ pub struct Call {
     slow: Nodes,
     /// The nodes that have failed, once for each time.
     tried: Nodes,
+    /// The node that has just shed the request, which the next round avoids.
+    overloaded: Option<NodeId>,
     /// The node for the next attempt, if routing does not choose it.
     next_node: Option<NodeId>,
     /// The node at which a search ends: the one that may have stored the patch, or else the first that has answered.
@@ -152,6 +154,7 @@ impl Call {
             is_searching: false,
             slow: Nodes::new(),
             tried: Nodes::new(),
+            overloaded: None,
             next_node: None,
             last_resort: None,
             failures: 0,
@@ -224,7 +227,7 @@ impl Call {
     fn on_timer(&mut self, cx: &mut Context) -> Effect {
         match self.phase {
             _ if cx.now < self.wake_at() => Effect::Wait,
-            Phase::BackingOff(_) if cx.now < self.deadline => self.connect(cx),
+            Phase::BackingOff(_) if cx.now + self.min_attempt_time() < self.deadline => self.connect(cx),
             Phase::BackingOff(_) => self.fail(),
             _ if cx.now < self.deadline() => self.on_late(cx),
             _ if self.is_lookup() => self.fail(),

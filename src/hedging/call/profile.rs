@@ -52,6 +52,8 @@ pub struct Profile {
     pub has_default_quorum: bool,
     /// Whether the caller has marked the request as a retry.
     pub is_repeat: bool,
+    /// Whether the request may stay in a node's queue for a key until its timeout.
+    pub may_wait: bool,
     /// Whether the call waits out an outage until its deadline, rather than fail after three missed quorums.
     pub is_patient: bool,
 }
@@ -106,6 +108,7 @@ impl Profile {
             is_batch: matches!(request, ClientRequest::Batch(_)),
             has_default_quorum: options.quorum == 0 && !options.strict,
             is_repeat: options.retry,
+            may_wait: first.is_some_and(Request::may_wait),
             is_patient: false,
         }
     }

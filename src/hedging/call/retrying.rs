@@ -32,6 +32,11 @@ impl Call {
         self.jitter = jitter;
         self.hedge_at = None;
         self.record(node, failure);
+        // Any other node would only pass a proposal, or the request for a key's only replica, back to this one.
+        let has_alternative = self.profile.kind != Kind::Proposal && cx.route.live_replicas.len() > 1;
+        if has_alternative && matches!(failure.cause, Cause::Overloaded(_)) {
+            self.overloaded = node;
+        }
         if let Some(node) = node {
             // The client's clock stops while its machine is suspended, after which nodes would reject every attempt.
             // They then report more time in transit than the whole attempt has taken.
@@ -209,12 +214,16 @@ impl Call {
         }
     }
 
+    /// Returns the time below which an attempt would only turn "nothing was written" into an unknown outcome.
+    pub(super) fn min_attempt_time(&self) -> Duration {
+        divide(self.profile.timeout, 10)
+    }
+
     /// Starts the next round after `delay` and up to as much jitter, unless too little time would be left.
     pub(super) fn retry_after(&mut self, delay: Duration, cx: &mut Context) -> Effect {
         let retry_at = cx.now + delay + divide(delay * self.jitter, 1_000);
-        // An attempt with too little time would only turn "nothing was written" into an unknown outcome.
         let is_proposal = self.profile.kind == Kind::Proposal;
-        let min_time = if is_proposal || !delay.is_zero() { divide(self.profile.timeout, 10) } else { Duration::ZERO };
+        let min_time = if is_proposal || !delay.is_zero() { self.min_attempt_time() } else { Duration::ZERO };
         if retry_at + min_time >= self.deadline {
             return self.fail();
         }

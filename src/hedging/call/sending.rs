@@ -6,7 +6,7 @@ use sloop_wire::timeouts::{BYPASS_DELAY, DEFAULT_HEDGE_DELAY, PING_TIMEOUT, STRA
 use sloop_wire::transfer::LARGE_FRAME_BYTES;
 use sloop_wire::types::NodeId;
 
-use super::{Attempt, Call, Context, Effect, Id, Kind, Phase, Quorum};
+use super::{Attempt, Call, Context, Effect, Id, Kind, Phase, Profile, Quorum};
 use crate::hedger::{Latency, Nodes, divide};
 
 /// Minimum hedge delay for a write of a large value. It leaves time for the node's first progress report, even if other
@@ -26,7 +26,7 @@ impl Call {
         if self.is_tracked(cx) {
             (self.slow, probe) = cx.hedger.avoid(&cx.route.live_replicas, cx.now);
         }
-        let avoided = self.tried.iter().chain(self.slow.iter()).copied().collect();
+        let avoided = self.tried.iter().chain(self.slow.iter()).copied().chain(self.overloaded.take()).collect();
         Effect::Connect { node: self.next_node.take(), avoided, probe }
     }
 
@@ -129,13 +129,24 @@ impl Call {
     /// [`STRAGGLER_TIMEOUT`] more than the network needs, unless that would take the time of the sloppy attempt.
     fn attempt_timeout(&self, cx: &Context) -> Duration {
         let left = self.deadline().since(cx.now);
-        let (Quorum::Seeking { rounds, .. }, true) = (self.quorum, self.is_searching) else { return left };
+        // The values are copied to the other replicas at 1 MB/s or more.
+        let network_time = cx.route.network_time + Duration::from_micros(self.profile.bytes as u64);
+        let (Quorum::Seeking { rounds, .. }, true) = (self.quorum, self.is_searching) else {
+            return if self.saves_time(cx) { divide(left, 2).max(BYPASS_DELAY + network_time).min(left) } else { left };
+        };
         let majority = cx.route.replication_factor.unwrap_or(USUAL_REPLICAS) as u64 / 2 + 1;
         let budget = left.saturating_sub(divide(self.profile.timeout, 2));
         let share = divide(budget, majority.saturating_sub(rounds).max(1));
-        // The values are copied to the other replicas at 1 MB/s or more.
-        let network_time = cx.route.network_time + Duration::from_micros(self.profile.bytes as u64);
         share.max(STRAGGLER_TIMEOUT.min(budget.max(divide(self.profile.timeout, 10))) + network_time).min(left)
+    }
+
+    /// Returns whether this is a first attempt that leaves half of the time for another node. A coordinator that was just cut off from
+    /// its peers answers pings, and would hold a request without a hedge until the deadline.
+    fn saves_time(&self, cx: &Context) -> bool {
+        let Profile { kind, id, may_wait, .. } = self.profile;
+        let is_repeatable = kind != Kind::Patch && (id != Id::None || !kind.is_write());
+        let is_first = self.failures == 0 && !self.is_hedged;
+        is_first && is_repeatable && !may_wait && self.hedge_at.is_none() && cx.route.live_replicas.len() > 1
     }
 
     /// Returns how long the first attempt may take before it is hedged, which leaves half of the time for the hedge.

@@ -29,6 +29,7 @@ fn profile(kind: Kind) -> Profile {
         is_batch: false,
         has_default_quorum: true,
         is_repeat: false,
+        may_wait: false,
         is_patient: false,
     }
 }
@@ -138,6 +139,30 @@ fn strict_attempt_leaves_half_of_a_short_timeout() {
     let mut client = Client::new();
     client.start(Profile { timeout: millis(300), ..profile(Kind::Write) });
     assert_eq!(client.send(A).timeout, millis(150));
+}
+
+#[test]
+fn attempt_without_a_hedge_leaves_time_for_another_node() {
+    let waiter = Profile { may_wait: true, ..profile(Kind::Proposal) };
+    let patch = Profile { has_default_quorum: false, ..profile(Kind::Patch) };
+    for (profile, timeout) in [
+        (profile(Kind::Proposal), TIMEOUT / 2),
+        (profile(Kind::Query), TIMEOUT / 2),
+        (profile(Kind::Get), TIMEOUT),
+        (waiter, TIMEOUT),
+        (patch, TIMEOUT),
+    ] {
+        let mut client = Client::new();
+        client.start(profile);
+        assert_eq!(client.send(A).timeout, timeout, "{profile:?}");
+    }
+}
+
+#[test]
+fn overloaded_node_is_avoided_for_one_round() {
+    let overloaded = Failure::of(&ServerError::overloaded(None));
+    let (attempts, _) = Client::new().fail_all(profile(Kind::Get), |_| overloaded);
+    assert_eq!(Vec::from_iter(attempts[..3].iter().map(|(node, _)| *node)), [A, B, A]);
 }
 
 #[test]

@@ -193,7 +193,8 @@ impl Forward {
             self.may_have_written = true;
             self.record_maybe_written(cx);
         }
-        if error.is_some() {
+        // The client must learn that a majority lacks its patch, whatever a minority says later.
+        if error.is_some() && !matches!(self.last_error, Some(ServerError::PatchNotFound { needed: 2.. })) {
             self.last_error = error;
         }
         // While another replica may still respond, the timer decides when to settle for a fallback.

@@ -49,6 +49,8 @@ class Profile:
     has_default_quorum: bool
     is_repeat: bool
     """Whether the caller has marked the request as a retry."""
+    may_wait: bool
+    """Whether the request may stay in a node's queue for a key until its timeout."""
     is_patient: bool
     """Whether the call waits out an outage until its deadline, rather than fail after three missed quorums."""
 
@@ -88,6 +90,7 @@ class Call:
     _pinged = ""
     # The end of the discovery or the backoff.
     _until = 0
+    _overloaded: tuple[str, ...] = ()
     _next_node: str | None = None
     _last_resort: str | None = None
     _failures = 0
@@ -144,7 +147,8 @@ class Call:
             return _CONNECT
         self._is_hedged = self._is_searching = False
         node, self._next_node = self._next_node, None
-        return Connect(node, self._tried + self._slow, probe)
+        overloaded, self._overloaded = self._overloaded, ()
+        return Connect(node, self._tried + self._slow + overloaded, probe)
 
     def on_connected(self, node: str, now: int) -> Effect:
         """Takes a connection, in answer to `Connect` or `Standby`."""
@@ -193,6 +197,9 @@ class Call:
         """Takes the failure of the attempt at `node`, or else of `Connect`. `jitter` is a random number below 1,000."""
         self._jitter, self._hedge_at = jitter, None
         self._record(node, failure)
+        has_alternative = self.profile.kind != "Proposal" and len(self.route.live_replicas) > 1
+        if has_alternative and failure.cause is Cause.OVERLOADED:
+            self._overloaded = () if node is None else (node,)
         if node is not None:
             sent_at = self._in_flight.pop(node) - self.route.network_time
             if failure.cause is Cause.LATE:
@@ -232,7 +239,7 @@ class Call:
         if now < self.wake_at:
             return _WAIT
         if self._phase == "BackingOff":
-            return self.start(now) if now < self._deadline else self._fail()
+            return self.start(now) if now + self.profile.timeout // 10 < self._deadline else self._fail()
         if now >= self.deadline:
             return self._fail() if self._is_lookup() else TimeOut()
         self._hedger.on_late(next(iter(self._in_flight)))
@@ -256,11 +263,19 @@ class Call:
         timeout = max(self._deadline + self._transfer_time - now, 0)
         if self._is_searching:
             timeout = self._strict_timeout(timeout)
+        elif self._hedge_at is None and self._saves_time():
+            timeout = min(max(timeout // 2, BYPASS_DELAY + route.network_time + profile.bytes), timeout)
         if has_new_number := profile.id == "Numbered" and not self._is_numbered:
             self._is_numbered = True
         is_strict = self._quorum != "Requested" and route.may_seek_majority
         is_retry = (self._is_hedged or self._unknown is not None) and profile.kind in WRITE_KINDS
         return Send(timeout, self._has_send_time, max_delay, is_strict, is_retry, has_new_number)
+
+    def _saves_time(self) -> bool:
+        profile = self.profile
+        is_repeatable = profile.kind != "Patch" and (profile.id != "None" or profile.kind not in WRITE_KINDS)
+        is_first = not (self._failures or self._is_hedged)
+        return is_first and is_repeatable and not profile.may_wait and len(self.route.live_replicas) > 1
 
     def _strict_timeout(self, left: int) -> int:
         profile, route = self.profile, self.route

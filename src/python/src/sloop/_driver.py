@@ -86,6 +86,7 @@ class Driver:
             False,
             not request.quorum and not request.flags & wire.STRICT,
             request.flags & wire.RETRY > 0,
+            request.mode == wire.WAIT_UNTIL_ABSENT,
             True,
         )
 
@@ -115,7 +116,7 @@ class Driver:
                     is_interrupted = False
                     return finish(effect, response)
                 elif type(effect) is Standby and flights:
-                    effect = await self._hedge(call, effect, request, flights, held, errors)
+                    effect = self._hedge(call, effect, request, flights, held)
                 elif type(effect) is Wait:
                     await self.backend.sleep(max(call.wake_at / 1e6 - monotonic(), 0))
                     call.route = pool.describe_route(request)
@@ -205,28 +206,23 @@ class Driver:
         is_saturated = report is not None and report.saturated
         return call.on_replied(finished.session.welcome.node, is_saturated, int(1e6 * now)), response
 
-    async def _hedge(
+    def _hedge(
         self,
         call: Call,
         standby: Standby,
         request: Request[Any],
         flights: dict[Connection, Exchange],
         held: dict[Target, Connection],
-        errors: list[Error],
     ) -> Effect:
         """Offers the call a second node, and sends the attempt that it asks for."""
-        if (target := self.pool.standby(request, standby.avoided)) is None:
+        target = self.pool.standby(request, standby.avoided)
+        if target is None or (connection := self.pool.take_free(target)) is None:
             return call.on_no_standby(clock())
+        held[target] = connection
         effect = call.on_connected(target.node, clock())
         if not isinstance(effect, Send):
+            self.pool.release(held.pop(target), is_interrupted=False)
             return effect
-        try:
-            if (connection := await self.pool.take(target, call.deadline / 1e6)) is None:
-                raise Unavailable(f"{target.node}: the connection is closed")
-        except Error as error:
-            errors.append(error)
-            return call.on_failed(target.node, classify(error), random.randrange(1000), clock())
-        held[target] = connection
         flights[connection] = self._exchange(call, effect, request, None)
         return Wait()
 

@@ -101,6 +101,8 @@ class Pool:
         self._mutex = threading.RLock()
         self._connections: dict[Target, list[Connection]] = {}
         self._waiters: defaultdict[str, deque[_Waiter]] = defaultdict(deque)
+        # The targets to which a spare connection is being opened.
+        self._growing: set[Target] = set()
         self._discovery: _Discovery | None = None
         self._next_failover = -math.inf
         # The seed nodes to which searches are connecting, and until when they wait for them.
@@ -293,6 +295,32 @@ class Pool:
             return shared or await self._open_another(connection, ANY_CORE, deadline)
         if not is_free:
             return await self._open_another(connection, target.core, deadline)
+        return self._if_usable(connection)
+
+    def take_free(self, target: Target) -> Connection | None:
+        """Checks out a connection without waiting. If other threads use them all, it opens one for later."""
+        with self._mutex:
+            connections = self._connections.get(target, [])
+            free = next((each for each in connections if not each.users or self._backend.multiplexes), None)
+            if free is None:
+                if connections and target not in self._growing and not self.router.is_full(target.node, monotonic()):
+                    self._growing.add(target)
+                    self._backend.spawn_or_run(self._open_spare(connections[0], target))
+                return None
+            free.users += 1
+        return self._if_usable(free)
+
+    async def _open_spare(self, busy: Connection, target: Target) -> None:
+        try:
+            with contextlib.suppress(Error):
+                if spare := await self._open_another(busy, target.core, math.inf):
+                    self.release(spare, is_interrupted=False)
+        finally:
+            with self._mutex:
+                self._growing.discard(target)
+
+    def _if_usable(self, connection: Connection) -> Connection | None:
+        """Returns a connection that was just checked out, or discards it if it has broken."""
         is_usable = False
         try:
             is_usable = connection.is_usable()

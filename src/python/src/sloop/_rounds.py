@@ -22,6 +22,9 @@ from ._routing import Target
 from ._session import Exchange
 from .errors import Error
 
+# Calls whose backoffs end within this many seconds of each other share a round.
+WAKE_SLACK = 0.002
+
 _NO_HEDGING = Hedger(0)
 
 
@@ -50,7 +53,13 @@ class Rounds:
         """Returns the response or `Error` of each request."""
         batches = self._start()
         while batches := await self._advance(batches):
-            batches = await self._attempt(batches)
+            waiting = [batch for batch in batches if isinstance(batch.effect, Wait)]
+            if len(waiting) < len(batches):
+                batches = await self._attempt([batch for batch in batches if isinstance(batch.effect, Connect)])
+                batches += waiting
+            else:
+                wake_at = min(batch.call.wake_at for batch in waiting) / 1e6 + WAKE_SLACK
+                await self._driver.backend.sleep(max(wake_at - monotonic(), 0))
         return self._responses
 
     def _start(self) -> list[_Batch]:
@@ -60,7 +69,9 @@ class Rounds:
             zip(self._requests, driver.pool.targets(self._requests), strict=True)
         ):
             options = request.kind, request.quorum, request.flags, request.timeout, request.is_linearizable
-            groups.setdefault((target, options, not request.operation, self._writers[index] is None), []).append(index)
+            may_wait = request.mode == wire.WAIT_UNTIL_ABSENT
+            ids = not request.operation, self._writers[index] is None
+            groups.setdefault((target, options, may_wait, ids), []).append(index)
         batches = []
         for indexes in groups.values():
             first = self._requests[indexes[0]]
@@ -71,22 +82,21 @@ class Rounds:
         return batches
 
     async def _advance(self, batches: list[_Batch]) -> list[_Batch]:
-        """Performs effects until every call has failed or wants to connect. Returns the latter."""
+        """Performs effects until every call has failed, backs off or wants to connect. Returns those that go on."""
         pongs: dict[str, bool] = {}
         for batch in batches:
             while isinstance(batch.effect, (Discover, Ping, Standby)):
                 request = self._requests[batch.indexes[0]]
                 batch.effect = await self._driver.search(batch.call, batch.effect, request, pongs)
-        while waiting := [batch for batch in batches if isinstance(batch.effect, Wait)]:
-            await self._driver.backend.sleep(max(max(batch.call.wake_at for batch in waiting) / 1e6 - monotonic(), 0))
-            for batch in waiting:
-                batch.effect = batch.call.on_timer(clock())
+        now = clock()
         for batch in batches:
+            if isinstance(batch.effect, Wait):
+                batch.effect = batch.call.on_timer(now)
             if isinstance(batch.effect, (Fail, TimeOut)):
                 for index in batch.indexes:
                     errors = batch.errors if len(batch.indexes) == 1 else list(map(copy.copy, batch.errors))
                     self._responses[index] = error_of(batch.effect, batch.call, self._requests[index], errors)
-        return [batch for batch in batches if isinstance(batch.effect, Connect)]
+        return [batch for batch in batches if isinstance(batch.effect, (Connect, Wait))]
 
     async def _attempt(self, batches: list[_Batch]) -> list[_Batch]:
         """Makes one attempt of each call, and returns those that go on."""

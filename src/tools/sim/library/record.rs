@@ -14,11 +14,12 @@ use crate::cluster::Env;
 
 pub(super) fn start(client: usize, profile: &Profile, route: &Route, env: &mut Env) {
     log(client, env, |env| {
-        let &Profile { kind, id, timeout, bytes, is_batch, has_default_quorum, is_repeat, is_patient } = profile;
+        let &Profile { kind, id, timeout, bytes, is_batch, has_default_quorum, is_repeat, may_wait, is_patient } =
+            profile;
         let (kind, id) = (format!("{kind:?}"), format!("{id:?}"));
         let &Route { ref live_replicas, replication_factor, network_time, may_seek_majority } = route;
         json!({
-            "profile": [kind, id, micros(timeout), bytes, is_batch, has_default_quorum, is_repeat, is_patient],
+            "profile": [kind, id, micros(timeout), bytes, is_batch, has_default_quorum, is_repeat, may_wait, is_patient],
             "route": [names(live_replicas, env), replication_factor, micros(network_time), may_seek_majority],
         })
     });

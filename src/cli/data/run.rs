@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
 
 use serde_json::{Value as Json, json};
+use sloop_client::failover::DialError;
 use sloop_client::{Client, ClientConfig, Error, Key, ServerError};
 use sloop_wire::message::describe_failed_write;
 
@@ -45,24 +46,24 @@ pub(crate) fn run_write<C, F: Future<Output = Result<CommandResult, CliError>>>(
 ) -> Result<CommandOutput, CliError> {
     let explain = |error| {
         let error = explain_connect_error(error);
-        CliError { message: describe_failed_write(&error.message, false), ..error }
+        CliError { message: describe_failed_write(&error.message, None, false), ..error }
     };
     connect_and_run(&options, explain, |client| execute(command, client))
 }
 
 fn connect_and_run<F: Future<Output = Result<CommandResult, CliError>>>(
     node: &ClientArgs,
-    explain: fn(Error) -> CliError,
+    explain: fn(DialError) -> CliError,
     command: impl FnOnce(Client) -> F,
 ) -> Result<CommandOutput, CliError> {
-    let result = block_on(async { command(client_config(node)?.connect().await.map_err(explain)?).await })?;
+    let result = block_on(async { command(client_config(node)?.dial().await.map_err(explain)?).await })?;
     for note in &result.notes {
         print_stderr(&format!("sloop: note: {note}"));
     }
     result.output.or_fail(result.error)
 }
 
-pub(super) fn client_config(node: &ClientArgs) -> Result<ClientConfig, CliError> {
+pub(crate) fn client_config(node: &ClientArgs) -> Result<ClientConfig, CliError> {
     let mut config = ClientConfig::new(node.addresses()?);
     if let Some(token) = token(node.token.clone())? {
         config.set_token(&token).map_err(CliError::usage)?;
@@ -77,19 +78,24 @@ pub(super) fn client_config(node: &ClientArgs) -> Result<ClientConfig, CliError>
     Ok(config)
 }
 
-pub(super) fn explain_connect_error(error: Error) -> CliError {
+pub(crate) fn explain_connect_error(DialError { error, obstacle }: DialError) -> CliError {
     match error {
-        Error::Connection { node, reason, .. } => connect_error(&node, reason),
+        Error::Connection { node, reason, .. } => connect_error(&node, obstacle, reason),
         error @ Error::Server(ServerError::Unauthorized) => CliError::failure(format!("{error}; {TOKEN_HINT}")),
         other => other.into(),
     }
 }
 
+/// Returns the error of the node, if a node has sent one.
+pub(super) fn server_error(error: &Error) -> Option<&ServerError> {
+    if let Error::Server(error) = error { Some(error) } else { None }
+}
+
 /// Converts the error of a write. It says whether the write may still take effect, and what is known about a
 /// linearizable key.
 pub(super) async fn write_error(client: &Client, error: Error) -> CliError {
-    let revision = if let Error::Server(error) = &error { error.revision() } else { None };
-    let message = describe_failed_write(&error.to_string(), error.may_have_written());
+    let revision = server_error(&error).and_then(ServerError::revision);
+    let message = describe_failed_write(&error.to_string(), server_error(&error), error.may_have_written());
     let error = match error {
         Error::Server(ServerError::PreconditionFailed { .. }) => CliError::negative(message),
         _ => explain_quorum(client, &error, CliError::failure(message)).await,

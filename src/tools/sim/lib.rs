@@ -15,6 +15,7 @@
 //!   cluster        nodes, disks and the network
 //!   registers      the part of the workload that uses linearizable keys
 //!   call           sending a client request, and receiving its reply
+//!   library        the failover of the client libraries
 //!   lister         the client that lists keys
 //!   http_adds      the clients that repeat adds over HTTP, and the ports that run them
 //!   clients        the workload
@@ -49,8 +50,8 @@ mod checker;
 mod trace_format;
 mod cluster;
 mod registers;
-mod bundled;
 mod call;
+mod library;
 mod lister;
 mod consumer;
 mod http_adds;

@@ -191,6 +191,12 @@ async fn run_control_thread(
         if signals.is_terminated {
             gate.drain(config.drain_period, &http_pool, &mut signals).await;
         }
+        tokio::select! {
+            // The lock is never released, so that no further add starts.
+            lock = context.claimed_adds.write() => std::mem::forget(lock),
+            () = sleep(DRAIN_TIMEOUT) => {}
+            () = signals.wait_for_second_signal() => {}
+        }
     };
     let rejection = tokio::select! {
         error = serving => return Err(error.into()),
@@ -320,6 +326,7 @@ async fn start(
         is_last_resort: Arc::default(),
         assessment: Arc::default(),
         phase: gate.phase.subscribe(),
+        claimed_adds: Arc::default(),
         metrics: Arc::clone(metrics),
         authenticator: reload.authenticator_sender.subscribe(),
         identity,

@@ -16,7 +16,7 @@ use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::ClusterId;
 use tokio::process::Command;
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 
 use super::cluster_snapshot::ClusterSnapshot;
 use super::handshake::LocalIdentity;
@@ -49,6 +49,9 @@ pub struct NodeContext {
     pub assessment: Arc<AssessmentCache>,
     /// The current startup or shutdown phase; `None` while the node is serving normally.
     pub phase: watch::Receiver<Option<Phase>>,
+    /// Each add that may hold a claim has a read lock. A stopping node takes the write lock before it stops its workers,
+    /// because a claim that is neither used nor released blocks its ID.
+    pub claimed_adds: Arc<RwLock<()>>,
     pub metrics: Arc<Metrics>,
     /// Checks the access tokens of clients against the current configuration.
     pub authenticator: watch::Receiver<Authenticator>,

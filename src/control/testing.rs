@@ -61,6 +61,7 @@ pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Accepte
         is_last_resort: Arc::default(),
         assessment: Arc::default(),
         phase: watch::channel(None).1,
+        claimed_adds: Arc::default(),
         metrics: Arc::new(Metrics::new("test")),
         authenticator: watch::channel(Authenticator::simple(token)).1,
         identity: identity("node-a", SECRET),

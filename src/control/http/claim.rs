@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sloop_replication::claim::{AddError, ClaimedAdd, Step};
 use sloop_runtime::entropy;
-use sloop_wire::message::{Reply, Request};
+use sloop_wire::message::{Reply, Request, ServerError};
 use sloop_wire::types::Key;
 use tokio::time::sleep;
 
@@ -17,10 +17,12 @@ pub(super) const MAX_RELEASES: usize = 4_096;
 
 /// Runs a request for which [`ClaimedAdd::is_needed`] holds.
 pub(super) async fn add(state: &AppState, requester: &Requester, request: Request) -> Result<Reply> {
-    let failed = |error| ApiError::WriteFailed { error, is_repeatable: false };
+    let failed = |error| ApiError::WriteFailed { error, is_repeatable: false, is_settled: false };
     // A request that cannot run must not take its ID.
     requester.access.check(&request).and_then(|()| request.validate()).map_err(failed)?;
     requester.check_abandoned(&request).map_err(failed)?;
+    let running =
+        Arc::clone(&state.node.claimed_adds).try_read_owned().map_err(|_| failed(ServerError::ShuttingDown))?;
     let Request::Patch(patch) = request else { unreachable!("only a patch needs a claim") };
     let workers = state.node.workers.for_client(requester.client());
     let clock = state.node.clock;
@@ -49,7 +51,7 @@ pub(super) async fn add(state: &AppState, requester: &Requester, request: Reques
                 let outcome = workers.request(request).await;
                 Step { next, .. } = add.on_outcome(outcome, clock.instant());
             }
-            drop(permit);
+            drop((permit, running));
         });
     }
     answer.map_err(|error| match error {

@@ -52,10 +52,10 @@ pub(super) enum ApiError {
     #[error("there is no node \"{name}\": `sloop cluster status` lists the nodes")]
     NoSuchNode { name: String },
     #[error("{}", describe_failed_write(&.error.to_string(), Some(.error), .error.may_have_written()))]
-    WriteFailed { error: ServerError, is_repeatable: bool },
+    WriteFailed { error: ServerError, is_repeatable: bool, is_settled: bool },
     #[error(
         "an earlier attempt with this operation ID may have counted, or may still count, but it was not found: repeat \
-         the request with the same ID, which is safe"
+         the request with the same ID"
     )]
     EarlierAttemptUnknown,
     #[error(transparent)]
@@ -96,7 +96,7 @@ impl ApiError {
             | ApiError::DoesNotFit { .. } => StatusCode::CONFLICT,
             ApiError::NotReady(_) => StatusCode::SERVICE_UNAVAILABLE,
             ApiError::EarlierAttemptUnknown => StatusCode::GATEWAY_TIMEOUT,
-            ApiError::WriteFailed { error, is_repeatable: false } if error.may_have_written() => {
+            ApiError::WriteFailed { error, is_repeatable: false, .. } if error.may_have_written() => {
                 StatusCode::GATEWAY_TIMEOUT
             }
             ApiError::Failed(error) | ApiError::WriteFailed { error, .. } => status(error),
@@ -131,6 +131,9 @@ impl ApiError {
         let mut body = self.details();
         body["error"] = self.to_string().into();
         body["mayHaveWritten"] = self.may_have_written().into();
+        if let ApiError::WriteFailed { is_settled: true, .. } = self {
+            body["settled"] = true.into();
+        }
         if let Some(revision) = self.server_error().and_then(ServerError::revision) {
             body["revision"] = revision.into();
         }

@@ -148,13 +148,16 @@ pub(super) async fn send_write(state: &AppState, requester: &Requester, mut requ
     let is_linearizable = request.key().is_some_and(Key::is_linearizable);
     let is_repeatable = !is_linearizable && !matches!(&request, Request::Patch(patch) if patch.adds());
     // HTTP libraries and proxies resend requests unchanged, so any request with an ID may be a retry.
-    if is_linearizable
-        && request.operation().is_some()
-        && let Some(options) = request.options_mut()
-    {
+    let may_be_retry = is_linearizable && request.operation().is_some();
+    if may_be_retry && let Some(options) = request.options_mut() {
         options.retry = true;
     }
-    state.request(requester, request).await.map_err(|error| ApiError::WriteFailed { error, is_repeatable })
+    state.request(requester, request).await.map_err(|error| {
+        // The key records these verdicts on a retry, and gives them to every other attempt too.
+        let is_settled =
+            may_be_retry && matches!(error, ServerError::PreconditionFailed { .. } | ServerError::EditRejected(_));
+        ApiError::WriteFailed { error, is_repeatable, is_settled }
+    })
 }
 
 /// Picks the representation: raw if `Accept` lists the raw media type and does not prefer JSON, otherwise JSON.

@@ -150,6 +150,7 @@ fn error() -> Value {
         "error": {"type": "string", "description": "What is wrong, and what to do."},
         "status": {"type": "integer", "description": "Only in a batch: the status that a GET of the key would have."},
         "mayHaveWritten": {"type": "boolean", "description": "Whether a write of a key may have taken effect."},
+        "settled": {"type": "boolean", "description": "Whether a = key rejects all attempts with this operation ID."},
         "needed": {"type": "integer", "description": "Replicas that the quorum requires, if it was not met."},
         "got": {"type": "integer", "description": "Replicas that were available."},
         "asked": {"type": "integer", "description": "The requested R or W, if it exceeds the replication factor."},

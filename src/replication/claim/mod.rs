@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use sloop_wire::message::{
     Delete, Expiry, Get, Outcome, Patch, Put, Refusal, Reply, Request, RequestOptions, ServerError, WriteMode,
+    WriteResult,
 };
 use sloop_wire::ring::Ring;
 use sloop_wire::timeouts::{DEFAULT_HEDGE_DELAY, MAX_HEDGE_DELAY};
@@ -57,10 +58,10 @@ pub struct ClaimedAdd {
 enum Phase {
     Claiming,
     Patching(Hold),
-    /// It looks for another attempt of the patch. If one `is_claimed`, it may still be running.
-    LookingUp {
-        is_claimed: bool,
-    },
+    /// It looks for the attempt that holds the claim, which may still be running.
+    LookingUp,
+    /// It looks for an earlier attempt once, because no claim is possible.
+    LookingUpUnclaimed(Hold),
     /// It reads the claim of another attempt.
     Watching,
     /// It repeats a claim with an unknown outcome, which nobody else would release.
@@ -121,7 +122,7 @@ impl ClaimedAdd {
         let step = if !is_weak && view.version >= ClusterVersion::SIXTH {
             add.claim(now)
         } else if is_strict_retry {
-            add.look_up(false, Duration::ZERO, now)
+            add.look_up_unclaimed(Hold::No, now)
         } else {
             add.run(Hold::No, now)
         };
@@ -134,9 +135,18 @@ impl ClaimedAdd {
             Phase::Claiming => self.on_claimed(outcome, now),
             Phase::Patching(hold) => match outcome {
                 Err(error) if !error.may_have_written() => self.give_up(hold, error),
+                // The shard cannot know that the claim rules out another attempt.
+                Ok(Reply::Write(written)) if matches!(hold, Hold::Yes(_)) => {
+                    Step::answer(Ok(Reply::Write(WriteResult { incomplete: false, ..written })))
+                }
                 outcome => Step::answer(outcome.map_err(AddError::Failed)),
             },
-            Phase::LookingUp { is_claimed } => self.on_looked_up(outcome, is_claimed, now),
+            Phase::LookingUp => self.on_looked_up(outcome, now),
+            Phase::LookingUpUnclaimed(hold) => match outcome {
+                Ok(reply) => Step::answer(Ok(reply)),
+                Err(error @ ServerError::OperationReused) => self.give_up(hold, error),
+                Err(_) => self.fail(hold, AddError::EarlierAttemptUnknown),
+            },
             Phase::Watching => self.on_watched(outcome, now),
             Phase::Settling | Phase::Releasing(_) => self.on_cleaned_up(outcome, now),
         }
@@ -166,9 +176,8 @@ impl ClaimedAdd {
                 | ServerError::Overloaded { cause: Some(Refusal::OperationIds), .. },
             ) => {
                 self.losses += 1;
-                self.look_up(true, Duration::ZERO, now)
+                self.look_up(if self.losses == 1 { Duration::ZERO } else { self.backoff(now) }, now)
             }
-            Err(ServerError::ClocksDisagree) if !self.patch.options.strict => self.run_unclaimed(Hold::No, now),
             Err(ServerError::QuorumNotMet { got, .. }) => self.give_up(Hold::Unknown, self.no_majority(got)),
             Err(error) if error.may_have_written() => self.give_up(Hold::Unknown, self.no_majority(0)),
             Err(error) => self.give_up(Hold::No, error),
@@ -177,7 +186,7 @@ impl ClaimedAdd {
 
     /// Keeps the key writable where no claim can be had. A known repeat is only looked up.
     fn run_unclaimed(&mut self, hold: Hold, now: Instant) -> Step {
-        if self.patch.options.retry { self.look_up(false, Duration::ZERO, now) } else { self.run(hold, now) }
+        if self.patch.options.retry { self.look_up_unclaimed(hold, now) } else { self.run(hold, now) }
     }
 
     fn run(&mut self, hold: Hold, now: Instant) -> Step {
@@ -190,17 +199,22 @@ impl ClaimedAdd {
         }
     }
 
-    fn look_up(&mut self, is_claimed: bool, delay: Duration, now: Instant) -> Step {
-        let Ok(options) = self.options_at(now + delay) else {
-            return Step::answer(Err(AddError::EarlierAttemptUnknown));
-        };
-        let options = RequestOptions { retry: true, ..options };
-        let lookup = Patch { is_lookup: true, options, ..self.patch.clone() };
-        self.send(Phase::LookingUp { is_claimed }, delay, Request::Patch(lookup))
+    fn look_up(&mut self, delay: Duration, now: Instant) -> Step {
+        match self.lookup_at(now + delay) {
+            Some(lookup) => self.send(Phase::LookingUp, delay, lookup),
+            None => self.fail(Hold::No, AddError::EarlierAttemptUnknown),
+        }
     }
 
-    fn on_looked_up(&mut self, outcome: Outcome, is_claimed: bool, now: Instant) -> Step {
-        let may_wait = is_claimed && now.since(self.started_at) < self.patch.options.timeout() / WAIT_DIVISOR;
+    fn look_up_unclaimed(&mut self, hold: Hold, now: Instant) -> Step {
+        match self.lookup_at(now) {
+            Some(lookup) => self.send(Phase::LookingUpUnclaimed(hold), Duration::ZERO, lookup),
+            None => self.fail(hold, AddError::EarlierAttemptUnknown),
+        }
+    }
+
+    fn on_looked_up(&mut self, outcome: Outcome, now: Instant) -> Step {
+        let may_wait = now.since(self.started_at) < self.patch.options.timeout() / WAIT_DIVISOR;
         match (outcome, self.options_at(now)) {
             (Ok(reply), _) => Step::answer(Ok(reply)),
             (Err(error @ ServerError::OperationReused), _) => Step::answer(Err(AddError::Failed(error))),
@@ -226,12 +240,21 @@ impl ClaimedAdd {
                 Some(_) => {}
             }
         }
-        self.look_up(true, now.since(self.started_at).clamp(DEFAULT_HEDGE_DELAY, MAX_HEDGE_DELAY), now)
+        self.look_up(self.backoff(now), now)
+    }
+
+    /// Returns the delay before the next lookup, which grows with the time waited.
+    fn backoff(&self, now: Instant) -> Duration {
+        now.since(self.started_at).clamp(DEFAULT_HEDGE_DELAY, MAX_HEDGE_DELAY)
+    }
+
+    fn give_up(&mut self, hold: Hold, error: ServerError) -> Step {
+        self.fail(hold, AddError::Failed(error))
     }
 
     /// Fails an attempt that has written nothing, and releases its claim so that a repeat can succeed.
-    fn give_up(&mut self, hold: Hold, error: ServerError) -> Step {
-        Step { answer: Some(Err(AddError::Failed(error))), ..self.release(hold, Duration::ZERO) }
+    fn fail(&mut self, hold: Hold, error: AddError) -> Step {
+        Step { answer: Some(Err(error)), ..self.release(hold, Duration::ZERO) }
     }
 
     fn release(&mut self, hold: Hold, delay: Duration) -> Step {
@@ -274,6 +297,12 @@ impl ClaimedAdd {
             operation: Some(operation),
             options: RequestOptions { timeout_ms, strict, expiry, ..RequestOptions::default() },
         })
+    }
+
+    /// Returns the lookup of the patch if it is sent at `time`, unless its deadline has passed by then.
+    fn lookup_at(&self, time: Instant) -> Option<Request> {
+        let options = RequestOptions { retry: true, ..self.options_at(time).ok()? };
+        Some(Request::Patch(Patch { is_lookup: true, options, ..self.patch.clone() }))
     }
 
     /// Returns the digest of the patch, which tells a repeat from another patch with the same id.

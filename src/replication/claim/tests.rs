@@ -1,7 +1,5 @@
 use sloop_wire::limits::{MAX_KEY_BYTES, MAX_OPERATION_ID_BYTES};
-use sloop_wire::message::{
-    FieldChange, Precondition, QuorumReport, ReadResult, Sibling, WriteResult, revision_context,
-};
+use sloop_wire::message::{FieldChange, Precondition, QuorumReport, ReadResult, Sibling, revision_context};
 use sloop_wire::ring::ShardMap;
 
 use super::*;
@@ -112,19 +110,38 @@ fn claim_of_another_patch_is_a_reused_id() {
     assert_eq!(step.answer, Some(Err(AddError::Failed(ServerError::OperationReused))));
 }
 
-#[test]
-fn only_a_first_attempt_runs_without_its_claim() {
+fn degraded(incomplete: bool) -> Reply {
     let quorum = QuorumReport { degraded: true, ..QuorumReport::default() };
-    for outcome in
-        [Ok(Reply::Write(WriteResult { quorum, ..WriteResult::default() })), Err(ServerError::ClocksDisagree)]
-    {
-        for (retry, then) in [(false, "patch"), (true, "look up")] {
-            let (mut add, _) = start(ClusterVersion::SIXTH, false, retry);
-            assert_eq!(next(&add.on_outcome(outcome.clone(), START)), then);
-        }
+    Reply::Write(WriteResult { quorum, incomplete, ..WriteResult::default() })
+}
+
+#[test]
+fn only_a_first_attempt_in_a_minority_runs_without_its_claim() {
+    for (retry, then) in [(false, "patch"), (true, "look up")] {
+        let (mut add, _) = start(ClusterVersion::SIXTH, false, retry);
+        assert_eq!(next(&add.on_outcome(Ok(degraded(false)), START)), then);
     }
-    let (mut strict, _) = start(ClusterVersion::SIXTH, true, false);
-    assert_eq!(next(&strict.on_outcome(Err(ServerError::ClocksDisagree), START)), "nothing");
+    // One node that was suspended can cause this error.
+    let step = claiming().0.on_outcome(Err(ServerError::ClocksDisagree), START);
+    assert_eq!((next(&step), step.answer), ("nothing", Some(Err(AddError::Failed(ServerError::ClocksDisagree)))));
+}
+
+#[test]
+fn retry_in_a_minority_settles_a_claim_that_it_may_have_won() {
+    for (may_have_won, then) in [(false, "nothing"), (true, "claim")] {
+        let (mut add, _) = start(ClusterVersion::SIXTH, false, true);
+        assert_eq!(next(&add.on_outcome(Ok(degraded(may_have_won)), START)), "look up");
+        let step = add.on_outcome(Err(ServerError::PatchNotFound { needed: 2 }), START);
+        assert_eq!((next(&step), step.answer), (then, Some(Err(AddError::EarlierAttemptUnknown))));
+    }
+}
+
+#[test]
+fn retry_that_wins_the_claim_is_complete() {
+    let (mut add, _) = start(ClusterVersion::SIXTH, false, true);
+    assert_eq!(next(&add.on_outcome(Ok(won(&add)), START)), "patch");
+    let step = add.on_outcome(Ok(Reply::Write(WriteResult { incomplete: true, ..WriteResult::default() })), START);
+    assert_eq!(step.answer, Some(Ok(Reply::Write(WriteResult::default()))));
 }
 
 #[test]

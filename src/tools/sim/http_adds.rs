@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sloop_replication::claim::{AddError, ClaimedAdd, Step};
-use sloop_wire::message::{FieldChange, Outcome, Patch, Reply, Request, SendTime, ServerError};
+use sloop_wire::message::{FieldChange, Patch, Reply, Request, SendTime, ServerError};
 use sloop_wire::types::{Instant, Key, OperationId};
 
 use crate::call::{RECONNECT_DELAY, decode_reply, on_reply, send_to_node};
@@ -111,7 +111,7 @@ impl HttpAdds {
         on_reply(env, caller, &outcome);
         // This is what a port makes of a worker that does not respond.
         let outcome = outcome.unwrap_or(Err(ServerError::QuorumNotMet { needed: 1, got: 0 }));
-        if self.must_claim && is_claim && waives_claim(&outcome) {
+        if self.must_claim && is_claim && matches!(&outcome, Ok(Reply::Write(claim)) if claim.quorum.degraded) {
             env.checker.report(env.now, "claims", format!("c{client} gets no claim, although only one node is faulty"));
         }
         let (port, _) = attempt.port.as_mut().expect("the port has sent the request");
@@ -177,12 +177,5 @@ impl HttpAdds {
             let node = env.rng.pick(&serving);
             self.send(add, node, RECONNECT_DELAY, env);
         }
-    }
-}
-
-fn waives_claim(outcome: &Outcome) -> bool {
-    match outcome {
-        Ok(Reply::Write(claim)) => claim.quorum.degraded,
-        other => *other == Err(ServerError::ClocksDisagree),
     }
 }

@@ -84,3 +84,24 @@ async fn no_token_reaches_a_claim() {
     assert_eq!(batch.json()["results"][0]["status"], 403);
     assert!(server.is_claimed("k", "a").await);
 }
+
+#[tokio::test]
+async fn stopping_node_takes_no_further_claim() {
+    let server = start("root");
+    let _stopping = server.node.claimed_adds.write().await;
+    let refused = server.add("k", "a", ADD).await;
+    assert_eq!((refused.status, &refused.json()["mayHaveWritten"]), (StatusCode::SERVICE_UNAVAILABLE, &json!(false)));
+    assert!(!server.is_claimed("k", "a").await);
+}
+
+#[tokio::test]
+async fn only_a_verdict_that_a_linearizable_key_records_is_settled() {
+    let server = start("root");
+    for (key, is_settled) in [("=k", true), ("k", false)] {
+        assert_eq!(server.add(key, "full", r#"{"add": {"n": 9223372036854775807}}"#).await.status, StatusCode::OK);
+        let overflow = server.add(key, "more", ADD).await;
+        assert_eq!((overflow.status, overflow.json()["settled"] == true), (StatusCode::CONFLICT, is_settled));
+        let reused = server.add(key, "full", ADD).await;
+        assert_eq!((reused.status, reused.json().get("settled")), (StatusCode::CONFLICT, None));
+    }
+}

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::change_feed::{FLAGS, catch_up};
 use super::test_cluster::TestCluster;
-use crate::harness::{Reply, eventually, request};
+use crate::harness::{Reply, eventually, request, try_exchange};
 
 fn add(node: SocketAddr, path: &str, id: &str) -> Reply {
     request(node, "PATCH", &format!("/kv/{path}"), &[("Idempotency-Key", id)], br#"{"add": {"n": 1}}"#)
@@ -92,4 +92,31 @@ fn add_that_is_repeated_across_a_cut_counts_once() {
         assert!((acknowledged..=sent).contains(&count), "{count} for {acknowledged} of {sent} adds");
     }
     assert_eq!(add(nodes[0], "other", "once").ok()["deduplicated"], true);
+}
+
+#[test]
+fn graceful_stop_leaves_no_id_blocked() {
+    const CLIENTS: usize = 16;
+    let mut cluster = TestCluster::new(3, &[]);
+    let (first, second) = (cluster.node(0).http, cluster.node(1).http);
+    let started = AtomicUsize::new(0);
+    // Returns the ID of the first add that the node has not acknowledged.
+    let run = |client: usize| {
+        (1_usize..).find(|id| {
+            started.fetch_add(1, Ordering::Relaxed);
+            let head = format!("PATCH /kv/usage{client} HTTP/1.1\r\nHost: localhost\r\nIdempotency-Key: {id}\r\n");
+            let add = head + "Connection: close\r\nContent-Length: 15\r\n\r\n{\"add\":{\"n\":1}}";
+            try_exchange(first, add.as_bytes()).is_none_or(|reply| reply.status != 200)
+        })
+    };
+    let last_ids = thread::scope(|scope| {
+        let clients = Vec::from_iter((0..CLIENTS).map(|client| scope.spawn(move || run(client))));
+        eventually("all clients are adding", || started.load(Ordering::Relaxed) > 5 * CLIENTS);
+        cluster.stop(0);
+        Vec::from_iter(clients.into_iter().map(|client| client.join().unwrap().unwrap()))
+    });
+    for (client, id) in last_ids.into_iter().enumerate() {
+        add(second, &format!("usage{client}"), &id.to_string()).ok();
+        assert_eq!(cluster.node(1).get(&format!("/kv/usage{client}")).ok()["counters"]["n"], id);
+    }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sloop_replication::claim::claim_key;
 use sloop_replication::io::{Append, Mutation};
-use sloop_wire::message::{Reply, ServerError};
+use sloop_wire::message::Reply;
 use sloop_wire::types::{Dot, Key};
 
 use super::{CheckResult, Coverage, CoveragePoint, Instant, Invariant, Model, Observation, fail_on_key};
@@ -42,8 +42,7 @@ impl Invariant for Claims {
                 }
             }
             // The degraded answer to a claim has no dot.
-            Observation::Superseded { call }
-            | Observation::Received { call, outcome: Some(Err(ServerError::ClocksDisagree)) } => {
+            Observation::Superseded { call } => {
                 self.waived.extend(call.request.key().filter(|key| key.is_claim()).cloned());
             }
             Observation::Replied { outcome: Ok(Reply::Keys(page)), .. } => return check_hidden(&page.keys),

@@ -154,8 +154,8 @@ impl ClaimedAdd {
 
     fn claim(&mut self, now: Instant) -> Step {
         match self.options_at(now) {
-            Ok(options) => {
-                let put = self.put_claim(options.timeout_ms, options.strict);
+            Ok(RequestOptions { timeout_ms, strict, .. }) => {
+                let put = self.put_claim(RequestOptions { timeout_ms, strict, ..RequestOptions::default() });
                 self.send(Phase::Claiming, Duration::ZERO, put)
             }
             Err(error) => Step::answer(Err(AddError::Failed(error))),
@@ -260,7 +260,10 @@ impl ClaimedAdd {
     fn release(&mut self, hold: Hold, delay: Duration) -> Step {
         match hold {
             Hold::No => Step::default(),
-            Hold::Unknown => self.send(Phase::Settling, delay, self.put_claim(0, true)),
+            Hold::Unknown => {
+                let put = self.put_claim(RequestOptions { strict: true, retry: true, ..RequestOptions::default() });
+                self.send(Phase::Settling, delay, put)
+            }
             Hold::Yes(revision) => {
                 let (key, mode) = (self.claim.clone(), WriteMode::Revision(revision));
                 let delete = Delete { key, mode, operation: None, options: RequestOptions::default() };
@@ -287,7 +290,7 @@ impl ClaimedAdd {
 
     /// Returns the put-if-absent of the claim. Its operation id is opaque, so that it depends on no clock, and a repeat
     /// gets the same verdict. Unless it is `strict`, a minority answers it as degraded.
-    fn put_claim(&self, timeout_ms: u32, strict: bool) -> Request {
+    fn put_claim(&self, options: RequestOptions) -> Request {
         let operation = OperationId::new(format!("claim {:x} {}", self.token, self.losses)).expect("a short id");
         let expiry = Some(Expiry::After(u64::try_from(DEDUP_WINDOW.as_millis()).expect("a short window")));
         Request::Put(Put {
@@ -295,7 +298,7 @@ impl ClaimedAdd {
             value: self.claim_value(),
             mode: WriteMode::Absent,
             operation: Some(operation),
-            options: RequestOptions { timeout_ms, strict, expiry, ..RequestOptions::default() },
+            options: RequestOptions { expiry, ..options },
         })
     }
 

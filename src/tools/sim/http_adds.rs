@@ -102,6 +102,7 @@ impl HttpAdds {
             ClientEvent::Next => return self.resume(client, env),
             ClientEvent::Reply(number, frame) => (number, decode_reply(frame)),
             ClientEvent::Timeout(number) => (number, Err(CoveragePoint::TimedOut)),
+            ClientEvent::Wake => unreachable!("only a client library sets this timer"),
         };
         if number != attempt.calls || !std::mem::take(&mut attempt.is_waiting) {
             return;

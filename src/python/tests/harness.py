@@ -103,8 +103,8 @@ async def _collect(items):
 
 
 # A fault of the proxy: whether the node gets the request, and the error code that the client gets in place of the
-# response. With None, the connection is closed instead.
-Fault = collections.namedtuple("Fault", ["is_forwarded", "code"])
+# response. With None, the connection is closed instead. `first` is the error's first number.
+Fault = collections.namedtuple("Fault", ["is_forwarded", "code", "first"], defaults=[0])
 DROP_REQUEST, DROP_RESPONSE = Fault(False, None), Fault(True, None)
 
 
@@ -173,7 +173,7 @@ class Proxy:
                     fault = self.faults.popleft()
                     if fault == DROP_REQUEST:
                         return
-                    replaced[frame[4:12]] = fault.code
+                    replaced[frame[4:12]] = fault
                     if not fault.is_forwarded:
                         frame = struct.pack("<I8sB", 9, frame[4:12], wire.PING)
                 while len(frame) > 1 and not self.has_progress.wait(0.005):
@@ -186,10 +186,11 @@ class Proxy:
             if frame[12] == wire.PROGRESS:
                 self.has_progress.set()
             elif frame[4:12] in replaced:
-                if (code := replaced.pop(frame[4:12])) is None:
+                _, code, first = replaced.pop(frame[4:12])
+                if code is None:
                     return
-                error = struct.pack("<BHQQ", wire.ERROR, code, 0, time.time_ns() // 1000) + wire.bytes16(b"injected")
-                frame = wire.bytes32(frame[4:12] + error)
+                error = struct.pack("<BHQQ", wire.ERROR, code, first, time.time_ns() // 1000)
+                frame = wire.bytes32(frame[4:12] + error + wire.bytes16(b"injected"))
             client.sendall(frame)
 
     def _frames(self, source, target):

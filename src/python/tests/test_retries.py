@@ -88,7 +88,8 @@ def test_pipeline_times_out_only_once(connect, node):
 
 
 def test_flags_of_retries(proxied, proxy, key):
-    proxy.faults += [Fault(False, 100), Fault(False, wire.TOO_LATE), DROP_REQUEST]
+    # An hour in transit means that the client's clock has stopped.
+    proxy.faults += [Fault(False, 100), Fault(False, wire.TOO_LATE, 3_600_000), DROP_REQUEST]
     proxied.put(key, "1")
     strict = [wire.SEND_TIME, wire.SEND_TIME | wire.AGE, wire.AGE]
     expected = [flags | wire.STRICT for flags in strict] + [wire.RETRY | wire.AGE]
@@ -128,7 +129,9 @@ def test_write_without_operation_id_is_not_strict(proxied, proxy, key):
     assert not flags_of(proxy.writes[0]) & wire.STRICT
 
 
-@pytest.mark.parametrize("number", [1 << 40, time.time_ns() // 1000 + 3_600_000_000, (1 << 52) - 1], ids=["past", "near", "future"])
+@pytest.mark.parametrize(
+    "number", [1 << 40, time.time_ns() // 1000 + 3_600_000_000, (1 << 52) - 1], ids=["past", "near", "future"]
+)
 def test_random_id_that_looks_numbered_applies_once(client, key, number):
     operation = b"anything" + number.to_bytes(8, "little")
     assert [client.add(f"={key}", operation=operation).sum for _ in range(2)] == [1, 1]

@@ -18,6 +18,8 @@ from ._session import PROBE_DELAY, Exchange, Session
 from .errors import Error
 
 READ_BYTES = 64 * 1024
+# The resolution of hedge delays. A timer costs about as much as a request, so it must not fire for every few of them.
+HEDGE_TIMER_INTERVAL = 0.01
 
 
 def _wake(future: asyncio.Future[None]) -> None:
@@ -185,7 +187,7 @@ class AsyncioBackend(Backend):
             elif not exchange.is_submitted:
                 connection.submit(exchange)
         self._races[future] = until
-        if until < self._timer_due:
+        if until + HEDGE_TIMER_INTERVAL < self._timer_due:
             self._set_timer(until)
         try:
             await future
@@ -199,8 +201,9 @@ class AsyncioBackend(Backend):
     def _set_timer(self, due: float) -> None:
         if self._timer:
             self._timer.cancel()
-        self._timer_due = due
-        self._timer = self.loop.call_later(max(due - monotonic(), 0.001), self._on_timer)
+        now = monotonic()
+        self._timer_due = max(due, now + HEDGE_TIMER_INTERVAL)
+        self._timer = self.loop.call_later(self._timer_due - now, self._on_timer)
 
     def _on_timer(self) -> None:
         # Input was last polled at about this time. If other callbacks have blocked since, the node is not to blame.

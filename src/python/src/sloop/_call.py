@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from ._effects import Connect, Discover, Effect, Fail, Ping, Send, Standby, Succeed, TimeOut, Wait
+from ._effects import WAIT, Connect, Discover, Effect, Fail, Ping, Send, Standby, Succeed, TimeOut
 from ._failure import Cause, Failure
 from ._hedger import DEFAULT_HEDGE_DELAY, PING_TIMEOUT, Hedger
 
@@ -33,7 +33,7 @@ USUAL_REPLICAS = 3
 type Kind = Literal["Get", "Changes", "Query", "Write", "Patch", "Proposal"]
 WRITE_KINDS = frozenset({"Write", "Patch", "Proposal"})
 
-_CONNECT, _WAIT, _SUCCEED = Connect(None, (), None), Wait(), Succeed(False, False)
+_CONNECT, _SUCCEED = Connect(None, (), None), Succeed(False, False)
 
 
 @dataclass(slots=True)
@@ -177,7 +177,7 @@ class Call:
         if not self._accepts_slow:
             return self._find_standby(accepts_slow=True)
         self._phase, self._hedge_at = "Waiting", None
-        return _WAIT
+        return WAIT
 
     def on_replied(self, node: str, is_saturated: bool, now: int) -> Succeed:
         profile = self.profile
@@ -207,7 +207,7 @@ class Call:
             if self._is_tracked:
                 self._hedger.on_failure(node)
         if self._in_flight and (self.profile.kind in WRITE_KINDS or failure.cause is not Cause.FINAL):
-            return _WAIT
+            return WAIT
         if not failure.cause.is_missed_quorum:
             self._deadline += self._transfer_time
             self._postponed += self._transfer_time
@@ -237,7 +237,7 @@ class Call:
 
     def on_timer(self, now: int) -> Effect:
         if now < self.wake_at:
-            return _WAIT
+            return WAIT
         if self._phase == "BackingOff":
             return self.start(now) if now + self.profile.timeout // 10 < self._deadline else self._fail()
         if now >= self.deadline:
@@ -252,7 +252,7 @@ class Call:
     def _hedge(self, node: str, now: int) -> Effect:
         if not self._hedger.may_hedge(next(iter(self._in_flight)), node, now):
             self._phase, self._hedge_at = "Waiting", now + DEFAULT_HEDGE_DELAY - self._transfer_time
-            return _WAIT
+            return WAIT
         self._hedge_at, self._is_hedged = None, True
         return self._send(node, None, now)
 
@@ -383,7 +383,7 @@ class Call:
         if not delay:
             return self.start(now)
         self._phase, self._until = "BackingOff", retry_at
-        return _WAIT
+        return WAIT
 
     def _fail(self) -> Effect:
         if self._unknown is not None and self._is_lookup():

@@ -9,9 +9,9 @@ from typing import Any
 from . import _commands
 from . import _protocol as wire
 from ._backend import Backend, Connection
-from ._call import Call, Kind, Profile
+from ._call import WRITE_KINDS, Call, Kind, Profile
 from ._config import Config
-from ._effects import Connect, Discover, Effect, Fail, Ping, Send, Standby, Succeed, TimeOut, Wait
+from ._effects import WAIT, Connect, Discover, Effect, Fail, Ping, Send, Standby, Succeed, TimeOut, Wait
 from ._failure import Cause, Failure, classify
 from ._hedger import PROBE_TIMEOUT, Hedger
 from ._pool import Pool
@@ -31,7 +31,8 @@ PATCH_PING_TIMEOUT = 2.0
 # The minimum interval at which a timer checks whether a transfer is still postponing it.
 MIN_RECHECK_INTERVAL = 0.005
 
-_KINDS: dict[int, Kind] = {wire.GET: "Get", wire.CHANGES: "Changes", wire.PATCH: "Patch"}
+_KINDS: dict[int, Kind] = dict.fromkeys(wire.WRITES, "Write")
+_KINDS |= {wire.GET: "Get", wire.CHANGES: "Changes", wire.PATCH: "Patch"}
 
 
 def clock() -> int:
@@ -75,11 +76,9 @@ class Driver:
 
     def profile(self, request: Request[Any], writer: int | None) -> Profile:
         """Describes a request. `writer` is the slot that numbers its operation, if any."""
-        kind = _KINDS.get(request.kind)
-        if request.kind in wire.WRITES:
-            kind = "Proposal" if request.is_linearizable else kind or "Write"
+        kind = _KINDS.get(request.kind, "Query")
         return Profile(
-            kind or "Query",
+            "Proposal" if kind in WRITE_KINDS and request.is_linearizable else kind,
             "Numbered" if writer is not None else "Fixed" if request.operation else "None",
             int(1e6 * (request.timeout or self._timeout)),
             len(request.tail),
@@ -108,13 +107,13 @@ class Driver:
                         self.backend.spawn_or_run(self._probe(request, effect.probe))
                     effect, connection = await self.connect(call, effect, request, held, errors)
                     if connection and type(effect) is Send:
-                        flights[connection], effect = self._exchange(call, effect, request, writer), Wait()
+                        flights[connection], effect = self._exchange(call, effect, request, writer), WAIT
                 elif type(effect) is Wait and flights:
                     await self.backend.race(flights, _wake_at(call, flights))
                     effect, response = self._take_result(call, flights, held, writer, errors)
                 elif type(effect) is Succeed:
                     is_interrupted = False
-                    return finish(effect, response)
+                    return finish(effect, response) if effect.is_hedged or effect.is_incomplete else response
                 elif type(effect) is Standby and flights:
                     effect = self._hedge(call, effect, request, flights, held)
                 elif type(effect) is Wait:
@@ -224,7 +223,7 @@ class Driver:
             self.pool.release(held.pop(target), is_interrupted=False)
             return effect
         flights[connection] = self._exchange(call, effect, request, None)
-        return Wait()
+        return WAIT
 
     async def _probe(self, request: Request[Any], node: str) -> None:
         """Reads the request's key from an avoided node, to find out whether it has recovered."""

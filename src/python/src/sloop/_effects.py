@@ -83,4 +83,6 @@ class TimeOut:
     """Fail because the deadline has passed. A write may have been applied."""
 
 
+WAIT = Wait()
+
 type Effect = Connect | Standby | Send | Wait | Discover | Ping | Succeed | Fail | TimeOut

@@ -134,7 +134,12 @@ class Pool:
                 discovery = self._discover(now) if target is None or (is_last_resort and may_fail_over) else None
                 if self.router.wanted or now >= self._next_refresh:
                     self._start_background_work(now)
-            if discovery and target:
+                free = self._claim(target) if target and not (discovery or held) else None
+            if free and target:
+                if self._if_usable(free):
+                    held[target] = free
+                    return free
+            elif discovery and target:
                 may_fail_over = False
                 await self._backend.wait(discovery.finished, min(PROBE_DELAY, (deadline - now) / 2))
             elif discovery:
@@ -144,8 +149,7 @@ class Pool:
                 return connection
 
     def describe_route(self, request: Request[Any]) -> Route:
-        with self._mutex:
-            return self.router.describe(request)
+        return self.router.describe(request, self._mutex)
 
     def targets(self, requests: list[Request[Any]]) -> list[Target | None]:
         """Returns the best open connection for each request."""
@@ -244,7 +248,7 @@ class Pool:
             elif connection.session.is_closed:
                 self._discard(connection)
                 self._on_failure(target_of(connection).node)
-            elif waiters := self._waiters.get(target_of(connection).node):
+            elif self._waiters and (waiters := self._waiters.get(target_of(connection).node)):
                 connection.users += 1
                 waiter = waiters.popleft()
                 waiter.connection = connection
@@ -300,20 +304,24 @@ class Pool:
     def take_free(self, target: Target) -> Connection | None:
         """Checks out a connection without waiting. If other threads use them all, it opens one for later."""
         with self._mutex:
-            connections = self._connections.get(target, [])
-            free = next((each for each in connections if not each.users or self._backend.multiplexes), None)
-            if free is None:
-                if connections and target not in self._growing and not self.router.is_full(target.node, monotonic()):
-                    self._growing.add(target)
-                    self._backend.spawn_or_run(self._open_spare(connections[0], target))
-                return None
-            free.users += 1
-        return self._if_usable(free)
+            free = self._claim(target)
+            if free is None and target in self._connections and target not in self._growing:
+                self._growing.add(target)
+                self._backend.spawn_or_run(self._open_spare(self._connections[target][0], target))
+        return free and self._if_usable(free)
+
+    def _claim(self, target: Target) -> Connection | None:
+        for connection in self._connections.get(target, ()):
+            if not connection.users or self._backend.multiplexes:
+                connection.users += 1
+                return connection
+        return None
 
     async def _open_spare(self, busy: Connection, target: Target) -> None:
         try:
             with contextlib.suppress(Error):
-                if spare := await self._open_another(busy, target.core, math.inf):
+                is_full = self.router.is_full(target.node, monotonic())
+                if not is_full and (spare := await self._open_another(busy, target.core, math.inf)):
                     self.release(spare, is_interrupted=False)
         finally:
             with self._mutex:

@@ -131,6 +131,7 @@ _ERROR_CLASSES = {
 U16, U32, U64 = struct.Struct("<H"), struct.Struct("<I"), struct.Struct("<Q")
 _HEADER = struct.Struct("<IQB")
 _OPTIONS = struct.Struct("<BBI")
+_FRAME_START = struct.Struct("<QB")
 _SEND_TIME = struct.Struct("<IH")
 _DOT = struct.Struct("<QQ")
 _READ = struct.Struct("<9sI")
@@ -319,8 +320,8 @@ class Reader:
 
     def frame(self) -> tuple[int, Any]:
         """Reads what follows the length of a frame. Returns the request ID, and the response or `ServerError`."""
-        (request_id,) = self.unpack(U64)
-        response = self.response(self.u8())
+        request_id, kind = self.unpack(_FRAME_START)
+        response = self.response(kind)
         if self._offset != len(self._data):
             raise ProtocolError(f"a response has {len(self._data) - self._offset} trailing bytes")
         return request_id, response
@@ -473,7 +474,7 @@ class Reader:
         return Dot(*self.unpack(_DOT))
 
     def list_of[T](self, read: Callable[[], T]) -> list[T]:
-        return [read() for _ in range(self.u32())]
+        return [read() for _ in range(self.unpack(U32)[0])]
 
     def text16(self) -> str:
         return self.bytes16().decode(errors="replace")

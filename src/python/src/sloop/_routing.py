@@ -5,6 +5,7 @@ import math
 import random
 from collections import defaultdict
 from collections.abc import Collection, Hashable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -102,14 +103,17 @@ class Router:
                 self._routes[kind] = route
         return route
 
-    def describe(self, request: Request[Any]) -> Route:
-        """Returns what a call needs to know about the nodes for a request."""
+    def describe(self, request: Request[Any], mutex: AbstractContextManager[object]) -> Route:
+        """Returns what a call needs to know about the nodes for a request. Only a cache miss takes the `mutex`."""
         key, ring = request.key, self.ring
         partition = partition_of(key, ring.partitions) if ring and key else request.partition
         kind = partition, request.kind, request.quorum, key[:1] == b"=", not key
         route = self._descriptions.get(kind)
         if route is None:
-            route = self._descriptions[kind] = self._describe(request, partition)
+            with mutex:
+                if self.ring is not ring:
+                    return self.describe(request, mutex)
+                route = self._descriptions[kind] = self._describe(request, partition)
         return route
 
     def _describe(self, request: Request[Any], partition: int | None) -> Route:

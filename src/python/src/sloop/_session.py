@@ -255,8 +255,10 @@ class Session:
     def receive(self, data: bytes, now: float) -> None:
         """Processes input. A violation of the protocol closes the session."""
         self.active_at = now
-        buffer = self._input
-        buffer += data
+        buffer: bytes | bytearray = data
+        if self._input:
+            self._input += data
+            buffer = self._input
         start = 0
         try:
             while len(buffer) - start >= 4:
@@ -276,7 +278,10 @@ class Session:
                 start = end
         except ProtocolError as error:
             self.close(str(error))
-        del buffer[:start]
+        if buffer is self._input:
+            del self._input[:start]
+        elif start < len(buffer):
+            self._input += buffer[start:]
 
     def _on_progress(self, request_id: int, now: float) -> None:
         started_at = self._transfer.started_at if self._transfer and now < self._transfer.stalls_at else now

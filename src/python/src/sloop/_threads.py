@@ -39,11 +39,16 @@ class SocketConnection(Connection):
         super().__init__(endpoint, session)
         self.socket = sock
         self.output = memoryview(b"")
+        # Polling this is much cheaper than a read that fails. Windows lacks it.
+        self.input_poll = select.poll() if hasattr(select, "poll") else None
+        if self.input_poll:
+            self.input_poll.register(sock, select.POLLIN)
 
     def is_usable(self) -> bool:
         # The node may have closed an idle connection. Noticing that now spares a write an unknown outcome.
         read_at = monotonic()
-        self.read()
+        if not self.input_poll or self.input_poll.poll(0):
+            self.read()
         if self.session.is_waiting:
             self.session.check_timeouts(read_at)
         return not self.session.is_closed and not self.output
@@ -84,8 +89,11 @@ class SocketConnection(Connection):
 
 
 def _wait_for_io(connections: Collection[SocketConnection], timeout: float) -> None:
+    first, *others = connections
+    if first.input_poll and not (others or first.output):
+        first.input_poll.poll(1000 * timeout)
     # `select` cannot handle high file descriptors, but Windows has nothing else.
-    if hasattr(select, "poll"):
+    elif hasattr(select, "poll"):
         poll = select.poll()
         for connection in connections:
             poll.register(connection.socket, select.POLLIN | select.POLLOUT if connection.output else select.POLLIN)

@@ -35,7 +35,7 @@ pub(super) struct Sim {
     #[argh(option)]
     duration: Option<String>,
     /// scenario instead of the default: five, twelve, calm, network, disks, processes, changes, deletes, small,
-    /// regions, linearizable, outages, slow, fields or large
+    /// regions, linearizable, outages, slow, fields, claims or large
     #[argh(option)]
     scenario: Option<String>,
     /// number of seeds to run in parallel (default: one per CPU)

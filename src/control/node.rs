@@ -49,7 +49,7 @@ pub struct NodeContext {
     pub assessment: Arc<AssessmentCache>,
     /// The current startup or shutdown phase; `None` while the node is serving normally.
     pub phase: watch::Receiver<Option<Phase>>,
-    /// Each add that may hold a claim has a read lock. A stopping node takes the write lock before it stops its workers,
+    /// Each add that may hold a claim has a read lock. A stopping node takes the write lock before its workers stop,
     /// because a claim that is neither used nor released blocks its ID.
     pub claimed_adds: Arc<RwLock<()>>,
     pub metrics: Arc<Metrics>,

@@ -143,8 +143,8 @@ impl Error {
         is_failure.then(|| Error::new(String::from_utf8_lossy(text).into_owned()))
     }
 
-    /// Returns the error in an encoded reply if its code is `UNSUPPORTED`. It takes the encoded form because that is how
-    /// the reply of a program arrives from its proposer.
+    /// Returns the error in an encoded reply if its code is `UNSUPPORTED`. It takes the encoded form because that is
+    /// how the reply of a program arrives from its proposer.
     #[inline]
     pub fn rejection_in(reply: &[u8]) -> Option<Error> {
         Error::failure_in(reply).filter(Error::is_unsupported)

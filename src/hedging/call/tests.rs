@@ -1,4 +1,4 @@
-//! Tests of the decisions of a call that the simulator does not reach, or does not judge.
+//! Tests of the decisions of a call that the simulator does not reach, or does not check.
 
 use sloop_wire::message::ServerError;
 use sloop_wire::timeouts::{CLIENT_PROBE_TIMEOUT, DEFAULT_HEDGE_DELAY, PING_INTERVAL, PING_TIMEOUT};

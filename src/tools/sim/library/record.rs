@@ -16,10 +16,10 @@ pub(super) fn start(client: usize, profile: &Profile, route: &Route, env: &mut E
     log(client, env, |env| {
         let &Profile { kind, id, timeout, bytes, is_batch, has_default_quorum, is_repeat, may_wait, is_patient } =
             profile;
-        let (kind, id) = (format!("{kind:?}"), format!("{id:?}"));
+        let (kind, id, timeout) = (format!("{kind:?}"), format!("{id:?}"), micros(timeout));
         let &Route { ref live_replicas, replication_factor, network_time, may_seek_majority } = route;
         json!({
-            "profile": [kind, id, micros(timeout), bytes, is_batch, has_default_quorum, is_repeat, may_wait, is_patient],
+            "profile": [kind, id, timeout, bytes, is_batch, has_default_quorum, is_repeat, may_wait, is_patient],
             "route": [names(live_replicas, env), replication_factor, micros(network_time), may_seek_majority],
         })
     });

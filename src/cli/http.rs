@@ -7,12 +7,12 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
 use sloop_admin_api::client::{Endpoint, HttpResponse, Request, RequestError, StatusCode};
-use sloop_client::failover::{is_unreachable, race, resolve};
+use sloop_client::failover::{Obstacle, is_unreachable, race, resolve};
 use sloop_tls::ClientTls;
 use tokio::time;
 
 use super::command::{CliError, CommandOutput};
-use super::options::{AdminArgs, TOKEN_HINT, connect_error, tls_error, token};
+use super::options::{AdminArgs, TOKEN_HINT, connect_error, token};
 use super::terminal::escape;
 
 /// How often a command polls a node while it waits for something.

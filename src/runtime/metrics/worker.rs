@@ -393,6 +393,7 @@ fn outcome_label(outcome: &Outcome) -> usize {
         ) => CLIENT_ERROR,
         Err(
             ServerError::QuorumNotMet { .. }
+            | ServerError::PatchNotFound { .. }
             | ServerError::NoMajority { .. }
             | ServerError::ClocksDisagree
             | ServerError::TooStale { .. }

@@ -122,6 +122,7 @@ points! {
         Siblings "siblings found",
         Written "written by replicas",
         WithFallbacks "written with fallbacks",
+        ClientHedge "hedged by the client",
         Edited "edit applied",
         EditDeclined "edit declined",
         Deduplicated "deduplicated",
@@ -140,6 +141,8 @@ points! {
         CheckedChangePage "complete page of changes",
         CheckedSloppyCatchUp "sloppy write checked after catching up",
         CheckedCopiedKey "key compared with a consumer's copy",
+        CheckedClaimedAdd "add that had to be applied at most once",
+        WaivedClaim "add that could get no claim",
         CheckedRoundTrips "linearizable request without faults",
     }
     PeerRequest {
@@ -350,7 +353,7 @@ impl Coverage {
             Err(ServerError::NotACounter { .. }) => CoveragePoint::AddToField,
             Err(ServerError::OperationReused) => CoveragePoint::OperationReused,
             Err(ServerError::QuorumImpossible { .. }) => CoveragePoint::QuorumImpossible,
-            Err(ServerError::QuorumNotMet { .. }) => CoveragePoint::QuorumNotMet,
+            Err(ServerError::QuorumNotMet { .. } | ServerError::PatchNotFound { .. }) => CoveragePoint::QuorumNotMet,
             Err(ServerError::PreconditionFailed { .. }) => CoveragePoint::PreconditionFailed,
             Err(ServerError::NoMajority { .. }) => CoveragePoint::NoMajority,
             Err(ServerError::Overloaded { .. }) => CoveragePoint::Overloaded,

@@ -15,7 +15,9 @@
 //!   cluster        nodes, disks and the network
 //!   registers      the part of the workload that uses linearizable keys
 //!   call           sending a client request, and receiving its reply
+//!   library        the failover of the client libraries
 //!   lister         the client that lists keys
+//!   http_adds      the clients that repeat adds over HTTP, and the ports that run them
 //!   clients        the workload
 //!   operator       admin commands that change the membership
 //!   faults         fault injection
@@ -24,6 +26,7 @@
 //!   outages        the phase in which they must keep succeeding while the faults move
 //!   slow_nodes     the phase in which they must not notice slow nodes
 //!   progress       the phase in which the layout changes while a fault lasts
+//!   repeats        the phases in which a repeated add must count once
 //!   run            the phases of a run, and sweeps (runs of many seeds)
 //!   program        the command line
 //!   scripts        short scripted tests
@@ -48,10 +51,11 @@ mod checker;
 mod trace_format;
 mod cluster;
 mod registers;
-mod bundled;
 mod call;
+mod library;
 mod lister;
 mod consumer;
+mod http_adds;
 mod clients;
 mod operator;
 mod faults;
@@ -60,6 +64,7 @@ mod liveness;
 mod outages;
 mod slow_nodes;
 mod progress;
+mod repeats;
 pub mod run;
 pub mod program;
 #[cfg(test)]

@@ -56,13 +56,15 @@ pub enum Scenario {
     Lasting,
     /// Like the default, but most writes are patches of a few keys.
     Fields,
+    /// Adds that clients repeat over HTTP, with one faulty node and then with all kinds of faults.
+    Claims,
 }
 
 impl Scenario {
     /// All scenarios, in the order of the documentation.
     pub const ALL: &[Scenario] = {
         use Scenario::{
-            Calm, Changes, Default, Deletes, Disks, Fields, Five, Large, Lasting, Linearizable, Network, Outages,
+            Calm, Changes, Claims, Default, Deletes, Disks, Fields, Five, Large, Lasting, Linearizable, Network, Outages,
             Processes, Regions, Slow, Small, Twelve,
         };
         &[
@@ -83,6 +85,7 @@ impl Scenario {
             Slow,
             Lasting,
             Fields,
+            Claims,
         ]
     };
 
@@ -106,6 +109,7 @@ impl Scenario {
             Scenario::Slow => "slow",
             Scenario::Lasting => "lasting",
             Scenario::Fields => "fields",
+            Scenario::Claims => "claims",
         }
     }
 }
@@ -239,6 +243,8 @@ pub(crate) struct RunConfig {
     pub has_slow_nodes: bool,
     /// Whether the run has a [lasting fault](crate::progress) in place of rounds.
     pub has_lasting_fault: bool,
+    /// Whether the run has [repeated adds](crate::repeats) in place of rounds.
+    pub has_http_adds: bool,
     /// Whether the nodes are assigned round-robin to three racks of one region.
     pub has_racks: bool,
     /// Patches per thousand writes.
@@ -328,6 +334,7 @@ impl RunConfig {
             has_backlog: false,
             has_slow_nodes: false,
             has_lasting_fault: false,
+            has_http_adds: false,
             has_racks: false,
             patches: 0,
             has_large_fields: false,
@@ -411,6 +418,7 @@ impl RunConfig {
             Scenario::Outages => self.focus_on_outages(rng),
             Scenario::Slow => self.focus_on_slow_nodes(rng),
             Scenario::Lasting => self.focus_on_a_lasting_fault(rng),
+            Scenario::Claims => self.focus_on_claims(rng),
             Scenario::Fields => {
                 self.patches = rng.pick(&[900, 980, 1_000]);
                 self.keys = self.keys.min(12);
@@ -422,6 +430,19 @@ impl RunConfig {
                 }
             }
         }
+    }
+
+    /// Replaces the rounds of faults with repeated adds, which are claimed if W is a majority.
+    fn focus_on_claims(&mut self, rng: &mut SimRng) {
+        let (nodes, n) = rng.pick(&[(3, 3), (3, 3), (4, 3), (5, 3), (5, 3), (5, 5)]);
+        self.has_http_adds = true;
+        self.nodes = nodes;
+        self.replication = ReplicationConfig::majority(n);
+        self.partitions = 8;
+        self.cores = self.cores.min(2);
+        self.calls = 100;
+        self.think_time = Duration::from_millis(200);
+        self.background_rate = 1_024 * 1_024;
     }
 
     /// Gives a few keys large fields. The write queue stays small, so that patches have to wait for the store.

@@ -369,7 +369,7 @@ fn collect(root: &Path, dir: &Path, found: &mut Vec<File>) {
         let name = path.file_name().expect("a directory entry").to_string_lossy();
         match path.is_dir() {
             // Hidden directories hold virtual environments and the caches of tools.
-            true if name == "__pycache__" || name == "target" || name.starts_with('.') => {}
+            true if ["__pycache__", "dist", "node_modules", "target"].contains(&&*name) || name.starts_with('.') => {}
             true => collect(root, &path, found),
             false if name.starts_with("LICENSE-") => {}
             false => read(root, &path, found),

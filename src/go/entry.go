@@ -1,0 +1,148 @@
+package sloop
+
+import (
+	"bytes"
+	"encoding/base64"
+	"fmt"
+	"maps"
+	"time"
+)
+
+// CausalContext is an opaque token for the versions of a key that a read or write has seen.
+type CausalContext string
+
+// Entry is what a key holds.
+type Entry struct {
+	Key string
+	// Found reports whether the key has a value, a field or a counter.
+	Found bool
+	// Value is the latest value of a put, or nil if there is none.
+	Value []byte
+	// Siblings are all concurrent values of puts. To resolve a conflict, merge them and put the result with [Replacing].
+	Siblings []Sibling
+	// Fields has the latest value of each field, which can be any bytes.
+	Fields map[string]string
+	// Counters has the counters of an ordinary key. A linearizable key has its numbers among its Fields.
+	Counters map[string]int64
+	// ExpiresAt is when the fields expire, or else the latest value. It is zero for never.
+	ExpiresAt time.Time
+	Context   CausalContext
+	// Revision is the revision of a linearizable key. It is 0 for an ordinary key, and without a value.
+	Revision uint64
+}
+
+// Sibling is one of the concurrent values of a key.
+type Sibling struct {
+	Value     []byte
+	WrittenAt time.Time
+	// ExpiresAt is zero for never.
+	ExpiresAt time.Time
+}
+
+// WriteResult describes a successful write.
+type WriteResult struct {
+	// Context is that of the new version. A get with [After] reads this write.
+	Context CausalContext
+	// Revision is the new revision of a linearizable key. It is 0 for an ordinary key, and after a delete.
+	Revision uint64
+	// Deduplicated reports whether an earlier attempt with the same operation ID had already performed the write.
+	Deduplicated bool
+}
+
+// reply has the members of all JSON responses.
+type reply struct {
+	Context  CausalContext `json:"context"`
+	Revision uint64        `json:"revision"`
+
+	// Writes.
+	OK           bool  `json:"ok"`
+	Deduplicated bool  `json:"deduplicated"`
+	Sum          int64 `json:"sum"`
+
+	// Gets.
+	Found    *bool  `json:"found"`
+	Value    []byte `json:"valueBase64"`
+	Siblings []struct {
+		Field     *string `json:"field"`
+		Counter   *string `json:"counter"`
+		Value     []byte  `json:"valueBase64"`
+		WrittenAt int64   `json:"lwwMillis"`
+		ExpiresAt int64   `json:"expiresAtMillis"`
+	} `json:"siblings"`
+	Fields         map[string]string `json:"fields"`
+	FieldsBase64   map[string][]byte `json:"fieldsBase64"`
+	BinaryFields   map[string][]byte `json:"binaryFields"`
+	Counters       map[string]int64  `json:"counters"`
+	FieldsExpireAt int64             `json:"fieldsExpireAtMillis"`
+	Results        []reply           `json:"results"`
+
+	// Listings and the change feed.
+	Keys       []encodedKey `json:"keys"`
+	Next       string       `json:"next"`
+	Cursor     string       `json:"cursor"`
+	Complete   bool         `json:"complete"`
+	More       bool         `json:"more"`
+	Quorum     int          `json:"quorum"`
+	CaughtUp   bool         `json:"caughtUp"`
+	WaitingFor []string     `json:"waitingFor"`
+
+	// Errors. Only the result for one key of a batch has a status.
+	Error          string `json:"error"`
+	MayHaveWritten *bool  `json:"mayHaveWritten"`
+	Settled        bool   `json:"settled"`
+	RetryAfterMs   int64  `json:"retryAfterMs"`
+	Status         int    `json:"status"`
+}
+
+type encodedKey struct {
+	Key []byte `json:"keyBase64"`
+}
+
+func (r *reply) entry(key string) (Entry, error) {
+	entry := Entry{
+		Key: key, Found: r.Found != nil && *r.Found, Fields: map[string]string{}, Counters: map[string]int64{},
+		Context: r.Context, Revision: r.Revision,
+	}
+	maps.Copy(entry.Fields, r.Fields)
+	maps.Copy(entry.Counters, r.Counters)
+	for name, value := range r.FieldsBase64 {
+		entry.Fields[name] = string(value)
+	}
+	for encoded, value := range r.BinaryFields {
+		name, err := base64.StdEncoding.DecodeString(encoded)
+		if err != nil {
+			return Entry{}, fmt.Errorf("sloop: the response has an invalid field name: %w", err)
+		}
+		entry.Fields[string(name)] = string(value)
+	}
+
+	var latest Sibling
+	for _, version := range r.Siblings {
+		if version.Field != nil || version.Counter != nil {
+			continue
+		}
+		sibling := Sibling{version.Value, time.UnixMilli(version.WrittenAt), expiry(version.ExpiresAt)}
+		entry.Siblings = append(entry.Siblings, sibling)
+		if bytes.Equal(sibling.Value, r.Value) && !sibling.WrittenAt.Before(latest.WrittenAt) {
+			latest = sibling
+		}
+	}
+	entry.Value = latest.Value
+	entry.ExpiresAt = latest.ExpiresAt
+	if r.FieldsExpireAt != 0 {
+		entry.ExpiresAt = expiry(r.FieldsExpireAt)
+	}
+	// The value of a linearizable key with fields is their encoding.
+	if isLinearizable(key) && r.Fields != nil {
+		entry.Value = nil
+		entry.Siblings = nil
+	}
+	return entry, nil
+}
+
+func expiry(millis int64) time.Time {
+	if millis == 0 {
+		return time.Time{}
+	}
+	return time.UnixMilli(millis)
+}

@@ -1,0 +1,3 @@
+module sloopdb/sloop
+
+go 1.27

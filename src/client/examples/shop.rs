@@ -37,10 +37,15 @@ async fn shop(client: &Client, shopper: u32) {
         report(&format!("set {cart} {item}"), client.patch(&cart, Patch::new().set(item.to_string(), "1"))).await;
         report("count rust:sales", client.patch("rust:sales", Patch::new().add("n", 1))).await;
         report("add =rust:orders", client.add("=rust:orders", 1)).await;
-        report(&format!("read {cart}"), client.get(&cart)).await;
-        report("read =rust:orders", client.get("=rust:orders")).await;
         sleep(PAUSE).await;
         item += 1;
+    }
+}
+
+async fn watch(client: &Client, key: &str) {
+    while IS_OPEN.load(Ordering::Relaxed) {
+        report(&format!("read {key}"), client.get(key)).await;
+        sleep(PAUSE).await;
     }
 }
 
@@ -72,6 +77,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     tokio::join!(
         Box::pin(shop(&client, 0)),
         Box::pin(shop(&client, 1)),
+        Box::pin(watch(&client, "rust:sales")),
+        Box::pin(watch(&client, "=rust:orders")),
         Box::pin(take_stock(&client)),
         Box::pin(take_stock(&client)),
     );

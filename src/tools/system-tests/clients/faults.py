@@ -3,8 +3,8 @@
     sudo "$(which python3)" src/tools/system-tests/clients/faults.py --sloop target/debug/sloop [LANGUAGE..]
 
 A shop gets the nodes' addresses, and works until its input ends. It fills carts, adds to an ordinary and a linearizable
-counter, and holds a lock that all shops share. It prints `START END OUTCOME KIND ARGUMENT..` for each request, and for
-each time that it has held the lock. The Rust shop is built by `cargo build --example shop`.
+counter, reads both, and holds a lock that all shops share. It prints `START END OUTCOME KIND ARGUMENT..` for each
+request, and whenever it has held the lock. The Rust shop is built by `cargo build --example shop`.
 
 Each count must lie between the acknowledged adds and those plus the unknown ones, and likewise each cart. The lock must
 never have two holders, every read must succeed within 1.5 s, and no request may fail during the restart.

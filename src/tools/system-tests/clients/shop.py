@@ -30,9 +30,13 @@ async def shop(client: sloop.AsyncClient, closed: asyncio.Task[str], shopper: in
             await client.patch("python:sales", add={"n": 1})
         with report("add =python:orders"):
             await client.add("=python:orders")
-        for key in [cart, "=python:orders"]:
-            with report(f"read {key}"):
-                await client.get(key)
+        await asyncio.sleep(0.05)
+
+
+async def watch(client: sloop.AsyncClient, closed: asyncio.Task[str], key: str) -> None:
+    while not closed.done():
+        with report(f"read {key}"):
+            await client.get(key)
         await asyncio.sleep(0.05)
 
 
@@ -50,8 +54,9 @@ async def take_stock(client: sloop.AsyncClient, closed: asyncio.Task[str]) -> No
 async def main() -> None:
     closed = asyncio.create_task(asyncio.to_thread(sys.stdin.read))
     async with sloop.AsyncClient(sys.argv[1]) as client, asyncio.TaskGroup() as group:
-        for shopper in range(2):
+        for shopper, key in enumerate(["python:sales", "=python:orders"]):
             group.create_task(shop(client, closed, shopper))
+            group.create_task(watch(client, closed, key))
             group.create_task(take_stock(client, closed))
 
 

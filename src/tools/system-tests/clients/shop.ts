@@ -29,8 +29,13 @@ async function shop(shopper: number): Promise<void> {
     await report(`set ${cart} ${item}`, () => client.patch(cart, { set: { [item]: '1' } }))
     await report('count typescript:sales', () => client.patch('typescript:sales', { add: { n: 1 } }))
     await report('add =typescript:orders', () => client.add('=typescript:orders'))
-    await report(`read ${cart}`, () => client.get(cart))
-    await report('read =typescript:orders', () => client.get('=typescript:orders'))
+    await sleep(50)
+  }
+}
+
+async function watch(key: string): Promise<void> {
+  while (isOpen) {
+    await report(`read ${key}`, () => client.get(key))
     await sleep(50)
   }
 }
@@ -47,4 +52,4 @@ async function takeStock(): Promise<void> {
   }
 }
 
-await Promise.all([shop(0), shop(1), takeStock(), takeStock()])
+await Promise.all([shop(0), shop(1), watch('typescript:sales'), watch('=typescript:orders'), takeStock(), takeStock()])

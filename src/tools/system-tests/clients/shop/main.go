@@ -24,8 +24,9 @@ func main() {
 		log.Fatal(err)
 	}
 	var group sync.WaitGroup
-	for shopper := range 2 {
+	for shopper, key := range []string{"go:sales", "=go:orders"} {
 		group.Go(func() { shop(context.Background(), client, shopper) })
+		group.Go(func() { watch(context.Background(), client, key) })
 		group.Go(func() { takeStock(context.Background(), client) })
 	}
 	_, _ = io.Copy(io.Discard, os.Stdin)
@@ -57,8 +58,13 @@ func shop(ctx context.Context, client *sloop.Client, shopper int) {
 		report(fmt.Sprintf("set %s %d", cart, item), func() error { return errorOf(client.Patch(ctx, cart, set)) })
 		report("count go:sales", func() error { return errorOf(client.Patch(ctx, "go:sales", sale)) })
 		report("add =go:orders", func() error { return errorOf(client.Add(ctx, "=go:orders", 1)) })
-		report("read "+cart, func() error { return errorOf(client.Get(ctx, cart)) })
-		report("read =go:orders", func() error { return errorOf(client.Get(ctx, "=go:orders")) })
+		time.Sleep(50 * time.Millisecond)
+	}
+}
+
+func watch(ctx context.Context, client *sloop.Client, key string) {
+	for !isClosed.Load() {
+		report("read "+key, func() error { return errorOf(client.Get(ctx, key)) })
 		time.Sleep(50 * time.Millisecond)
 	}
 }

@@ -105,8 +105,8 @@ func (c *call) onResponse(node string, response response) verdict {
 	}
 	if mayHaveWritten {
 		c.isUnknown = c.writtenKey != ""
-	} else if isLinearizable(c.writtenKey) && (c.status == http.StatusPreconditionFailed || body.Settled) {
-		// The key records such a verdict, so no earlier attempt can apply any more.
+	} else if body.Settled {
+		// A linearizable key has recorded this verdict, so no earlier attempt can apply any more.
 		c.isUnknown = false
 	}
 	err := c.newError(reason)
@@ -148,7 +148,7 @@ func (c *call) unavailable(causes ...error) error {
 		reasons = append(reasons, fmt.Sprintf("%s: %v", node, c.failures[node]))
 		causes = append(causes, c.failures[node])
 	}
-	details := cmp.Or(strings.Join(reasons, "; "), "its timeout passed before it could be sent")
+	details := cmp.Or(strings.Join(reasons, "; "), "its timeout passed before its turn to be sent")
 	return c.newError("no node completed the request ("+details+")", append(causes, ErrUnavailable)...)
 }
 

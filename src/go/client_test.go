@@ -29,7 +29,6 @@ func setting(t *testing.T, name string) string {
 
 // setUp returns a client and a new key. The timeout only matters if a test fails.
 func setUp(t *testing.T) (context.Context, *sloop.Client, string) {
-	t.Parallel()
 	client := must(sloop.New(sloop.Config{Nodes: []string{setting(t, "SLOOP_TEST_NODES")}, Timeout: time.Minute}))
 	t.Cleanup(func() { client.Close() })
 	return t.Context(), client, "{" + rand.Text() + "}"
@@ -185,10 +184,12 @@ func TestListingsAndFeedHaveSeveralPages(t *testing.T) {
 	}
 }
 
+// The tests of locks mostly wait. Being parallel, they start after the others, whose load could delay a renewal.
 func TestLockIsRenewedAndPassesToWaiter(t *testing.T) {
+	t.Parallel()
 	ctx, client, key := setUp(t)
 	key = "=" + key
-	first := must(client.Lock(ctx, key, 6*time.Second))
+	first := must(client.Lock(ctx, key, 10*time.Second))
 	rejected(t, errorOf(client.TryLock(ctx, key, time.Minute)), sloop.ErrLocked)
 	short, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
 	defer cancel()
@@ -208,9 +209,10 @@ func TestLockIsRenewedAndPassesToWaiter(t *testing.T) {
 }
 
 func TestHolderLearnsOfLoss(t *testing.T) {
+	t.Parallel()
 	ctx, client, key := setUp(t)
 	key = "=" + key
-	lock := must(client.Lock(ctx, key, 4*time.Second))
+	lock := must(client.Lock(ctx, key, 10*time.Second))
 	must(client.Put(ctx, key, []byte("another holder")))
 	<-lock.Context().Done()
 	rejected(t, context.Cause(lock.Context()), sloop.ErrLockLost)

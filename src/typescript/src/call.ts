@@ -89,8 +89,8 @@ export class Call {
       return { retryAfter: failure.retryAfterMs ?? (Number(response.retryAfter) * 1000 || 0) }
     }
     if (mayHaveWritten !== false) this.#isUnknown = !!write
-    // A `=` key records such a verdict, so no earlier attempt can apply any more.
-    else if (write?.isLinearizable && (status === 412 || failure.settled)) this.#isUnknown = false
+    // A `=` key has recorded this verdict, so no earlier attempt can apply any more.
+    else if (failure.settled) this.#isUnknown = false
     const message = this.#describe(error)
     if (status === 412) throw new PreconditionFailedError(message, BigInt(failure.revision ?? 0), this.#details())
     throw new (status === 410 ? CursorExpiredError : SloopError)(message, this.#details())
@@ -113,7 +113,7 @@ export class Call {
   /** Returns the error for a call that no node has completed. */
   unavailable(): SloopError {
     const reasons = Array.from(this.#reasons, ([node, reason]) => `${node}: ${reason}`).join('; ')
-    const message = `no node completed the request (${reasons || 'its timeout passed before it could be sent'})`
+    const message = `no node completed the request (${reasons || 'its timeout passed before its turn to be sent'})`
     return new UnavailableError(this.#describe(message), this.#details())
   }
 

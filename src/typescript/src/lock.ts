@@ -4,7 +4,7 @@ import { randomUUID } from 'node:crypto'
 import { hostname } from 'node:os'
 
 import { type EntryJson, toEntry, type WriteJson, toWriteResult } from './entry.ts'
-import { LockLostError, PreconditionFailedError, SloopError, UnavailableError } from './errors.ts'
+import { AbortError, LockLostError, PreconditionFailedError, SloopError, UnavailableError } from './errors.ts'
 import * as requests from './requests.ts'
 import { pause, type Transport } from './transport.ts'
 
@@ -130,6 +130,7 @@ export async function acquire(lease: Lease, wait: boolean, signal: AbortSignal |
   try {
     do {
       const token = await lease.acquire(wait, signal).catch(async error => {
+        if (signal?.aborted) throw new AbortError(`stopped waiting for the lock ${lease.key}`, { cause: signal.reason })
         if (!wait || !(error instanceof UnavailableError)) throw error
         await pause(TICK, signal)
         return 0n

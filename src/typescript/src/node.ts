@@ -96,10 +96,14 @@ export class Node {
 
 function parse(body: string): object | undefined {
   try {
-    const json: unknown = JSON.parse(body, (_, value: unknown, context?: { source?: string }) =>
-      typeof value === 'number' && !Number.isSafeInteger(value) ? BigInt(context?.source ?? value) : value)
+    // A reviver is slow, and only an integer of 16 digits or more needs one.
+    const json: unknown = JSON.parse(body, /\d{16}/.test(body) ? reviveBigint : undefined)
     return json instanceof Object ? json : undefined
   } catch {
     return undefined
   }
+}
+
+function reviveBigint(_: string, value: unknown, context?: { source?: string }): unknown {
+  return typeof value === 'number' && !Number.isSafeInteger(value) ? BigInt(context?.source ?? value) : value
 }

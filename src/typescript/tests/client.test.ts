@@ -113,7 +113,7 @@ test('listings and the feed have several pages', async () => {
 
 test('a lock is renewed, and passes to a waiter that has not given up', async () => {
   const key = newKey('=')
-  const first = await client.lock(key, { ttl: 6000 })
+  const first = await client.lock(key, { ttl: 10_000 })
   assert.equal(await client.tryLock(key), undefined)
   await assert.rejects(client.lock(key, { signal: AbortSignal.timeout(100) }), AbortError)
   const waiter = client.lock(key)

@@ -11,6 +11,7 @@ import random
 import re
 import sys
 import tempfile
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,6 +24,8 @@ import scenarios
 from applications import HERE, ROOT, run
 
 SLOOP = os.path.abspath(os.environ.get("SLOOP", ROOT / "target/debug/sloop"))
+# The load of one language's tests could make the other lose a lock.
+CLUSTER_IN_USE = threading.Lock()
 
 
 @dataclass
@@ -81,7 +84,8 @@ def test_typescript(directory: Path, nodes: Nodes) -> None:
     page = "\n".join(nodes.examples("typescript.md", "ts"))
     sources = {"page": page, "replay": (HERE / "replay.ts").read_text(), "shop": (HERE / "shop.ts").read_text()}
     check_programs(applications.typescript(directory, sources), page, nodes)
-    run("node", "--test", "tests/client.test.ts", cwd=ROOT / "src/typescript", env=nodes.environment())
+    with CLUSTER_IN_USE:
+        run("node", "--test", "tests/client.test.ts", cwd=ROOT / "src/typescript", env=nodes.environment())
 
 
 def test_go(directory: Path, nodes: Nodes) -> None:
@@ -90,7 +94,8 @@ def test_go(directory: Path, nodes: Nodes) -> None:
     page = "".join([start, *continuations, "return nil", end])
     sources = {"page": page, "replay": (HERE / "replay/main.go").read_text()}
     check_programs(applications.go(directory, sources), page, nodes)
-    run("go", "test", "-count=1", "-vet=off", "-parallel=16", cwd=ROOT / "src/go", env=nodes.environment())
+    with CLUSTER_IN_USE:
+        run("go", "test", "-count=1", "-vet=off", "-parallel=2", cwd=ROOT / "src/go", env=nodes.environment())
 
 
 def main() -> None:

@@ -41,7 +41,7 @@ func (c *call) hasTime(now time.Time) bool {
 	return c.endsAt.Sub(now) > min(50*time.Millisecond, c.timeout/2)
 }
 
-// nextAttempt returns the parameters and the deadline of an attempt. In each round, counted from 0, every node gets one.
+// nextAttempt returns the parameters and the deadline of an attempt. Every node gets one per round, counted from 0.
 func (c *call) nextAttempt(round int, now time.Time) (url.Values, time.Duration) {
 	left := c.endsAt.Sub(now)
 	deadline := max(min(left/10*9, maxDeadline), time.Millisecond)

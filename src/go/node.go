@@ -68,7 +68,9 @@ func newNode(address string, connections *http.Transport) (*node, error) {
 
 // exchange sends one request. Ending its context closes the connection, which tells the node to drop a write if it
 // still can.
-func (n *node) exchange(ctx context.Context, method, path string, header http.Header, body io.Reader) (response, error) {
+func (n *node) exchange(
+	ctx context.Context, method, path string, header http.Header, body io.Reader,
+) (response, error) {
 	message, err := http.NewRequestWithContext(ctx, method, n.url.String()+path, body)
 	if err != nil {
 		return response{}, err

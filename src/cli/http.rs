@@ -164,7 +164,8 @@ impl Node {
     /// node `is_alone` and has one address.
     async fn probe(&self, is_alone: bool, timeout: Duration) -> Result<Endpoint, Unusable<CliError>> {
         let resolved = resolve(&self.address, timeout).await;
-        let addresses = resolved.map_err(|why| Unusable::Unreachable(connect_error(&self.url(), why)))?;
+        let addresses =
+            resolved.map_err(|why| Unusable::Unreachable(connect_error(&self.url(), Obstacle::Unresolved, why)))?;
         let endpoint = |address| Endpoint {
             host: self.address.clone(),
             token: self.token.clone(),
@@ -200,12 +201,15 @@ impl Node {
     /// Builds the error for an address at which no node responds.
     fn unreachable(&self, error: &RequestError) -> CliError {
         let url = self.url();
-        tls_error(&url, error).unwrap_or_else(|| {
-            CliError::failure(format!(
+        match error {
+            RequestError::Connect(cause) if Obstacle::of(cause) == Obstacle::Tls => {
+                connect_error(&url, Obstacle::Tls, error)
+            }
+            _ => CliError::failure(format!(
                 "no response from {url}: {error}. Pass the HTTP addresses of one or more nodes with --http. A node's \
                  is usually one port above its --addr"
-            ))
-        })
+            )),
+        }
     }
 }
 

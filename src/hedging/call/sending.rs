@@ -140,8 +140,8 @@ impl Call {
         share.max(STRAGGLER_TIMEOUT.min(budget.max(divide(self.profile.timeout, 10))) + network_time).min(left)
     }
 
-    /// Returns whether this is a first attempt that leaves half of the time for another node. A coordinator that was just cut off from
-    /// its peers answers pings, and would hold a request without a hedge until the deadline.
+    /// Returns whether this is a first attempt that leaves half of the time for another node. A coordinator that was
+    /// just cut off from its peers answers pings, and would hold a request without a hedge until the deadline.
     fn saves_time(&self, cx: &Context) -> bool {
         let Profile { kind, id, may_wait, .. } = self.profile;
         let is_repeatable = kind != Kind::Patch && (id != Id::None || !kind.is_write());

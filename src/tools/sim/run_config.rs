@@ -64,8 +64,8 @@ impl Scenario {
     /// All scenarios, in the order of the documentation.
     pub const ALL: &[Scenario] = {
         use Scenario::{
-            Calm, Changes, Claims, Default, Deletes, Disks, Fields, Five, Large, Lasting, Linearizable, Network, Outages,
-            Processes, Regions, Slow, Small, Twelve,
+            Calm, Changes, Claims, Default, Deletes, Disks, Fields, Five, Large, Lasting, Linearizable, Network,
+            Outages, Processes, Regions, Slow, Small, Twelve,
         };
         &[
             Default,

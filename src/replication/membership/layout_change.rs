@@ -17,6 +17,7 @@ use super::io::MembershipEvent;
 use super::local_table::LocalTable;
 use super::member_table::{CompletedStep, MemberRecord, MemberState, Progress};
 use super::timers::Env;
+use super::upgrade;
 use crate::ids::ClusterVersion;
 use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 
@@ -215,6 +216,8 @@ impl LayoutTracker {
             Some(CompletedStep::None) => ChangeStep::Write,
             Some(CompletedStep::Write) => ChangeStep::Transfer,
             Some(CompletedStep::Transfer) if table.version() >= ClusterVersion::SIXTH => ChangeStep::Confirm,
+            // Another member may have the new version already, and its barriers then rely on the resync.
+            Some(CompletedStep::Transfer) if upgrade::is_under_way(table.members(), table.version()) => self.step,
             Some(CompletedStep::Confirm) => ChangeStep::Resync,
             Some(CompletedStep::Transfer | CompletedStep::Resync) => {
                 self.is_dirty |= self.completed < CompletedStep::Ready;

@@ -36,6 +36,12 @@ pub(super) fn proposed(members: &MemberTable) -> ClusterVersion {
     current(members).map(|record| record.min_version).fold(members.version, Ord::max)
 }
 
+/// Returns whether the cluster is about to get a newer version than `known`, or has got it on another member.
+pub(super) fn is_under_way(members: &MemberTable, known: ClusterVersion) -> bool {
+    let version = proposed(members);
+    version > known && current(members).all(|record| record.boot.max_version >= version)
+}
+
 /// Returns the newest version below which no member can be downgraded.
 pub(super) fn accepted_by_all(members: &MemberTable) -> ClusterVersion {
     current(members).map(|record| record.min_version).min().unwrap_or(members.version)

@@ -359,13 +359,15 @@ mod tests {
 
     #[test]
     fn address_may_be_a_url() {
-        let address = |http: &str| AdminArgs { http: Some(http.to_owned()), token: None, tls_ca: None }.address();
+        let args = |http: &str| AdminArgs { http: Some(http.to_owned()), token: None, tls_ca: None };
+        let address = |http: &str| args(http).addresses().map(|addresses| addresses.join(" "));
+        assert_eq!(address("a:1, http://b:2/").unwrap(), "a:1 b:2");
         for given in ["[::1]:7601", "node-a:7601", "http://node-a:7601/"] {
             assert!(address(given).unwrap().ends_with(":7601"), "{given}");
         }
         assert_eq!(address("http://127.0.0.1:7601").unwrap(), "127.0.0.1:7601");
         let encrypted = AdminArgs { http: Some("https://foo:7601".to_owned()), token: None, tls_ca: None };
-        assert_eq!(encrypted.address().unwrap(), "foo:7601");
+        assert_eq!(encrypted.addresses().unwrap(), ["foo:7601"]);
         assert!(encrypted.client_tls().unwrap_err().message.contains("--tls-ca"));
         for given in ["", "foo", ":7601", "foo:99999", "ftp://foo:7601", "foo:7601/admin"] {
             let failed = address(given).unwrap_err();

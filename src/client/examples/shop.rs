@@ -67,7 +67,7 @@ async fn take_stock(client: &Client) {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+async fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
     let nodes = std::env::args().nth(1).ok_or("pass the addresses of the nodes, with commas between them")?;
     let client = Client::connect(nodes.as_str()).await?;
     tokio::task::spawn_blocking(|| {

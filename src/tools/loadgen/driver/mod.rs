@@ -237,6 +237,14 @@ impl LoadHandle {
     }
 }
 
+/// Checks that the server at `address` accepts a connection and completes the handshake.
+///
+/// # Errors
+/// Returns a description of what went wrong.
+pub fn probe<C: Codec>(address: SocketAddr, tls: Option<&ClientTls>, codec: &C) -> Result<(), String> {
+    connect(address, tls, &mut codec.clone()).map(drop)
+}
+
 /// Opens a blocking connection, and completes the handshake.
 pub(crate) fn connect<C: Codec>(
     address: SocketAddr,

@@ -193,7 +193,7 @@ fn scheduler_sheds_requests_that_would_miss_their_deadline() {
     let config = LoadConfig { deadline, ..config(([127, 0, 0, 1], 1).into(), limit) };
     let mut time = now();
     let mut scheduler = Scheduler::new(workload("put").generators(1, 1).remove(0), time);
-    scheduler.start(LoopMode::Open(Schedule::new(time, 200.0, 0, 1)), time, &config, limit);
+    scheduler.start(LoopMode::Open(Schedule::new(time, 200.0, 1, 0, 1)), time, &config, limit);
     while let Some((operation, start)) = scheduler.next(time) {
         time += Duration::from_millis(20);
         scheduler.on_success(operation, start, time, false);

@@ -109,6 +109,10 @@ func (c *call) onResponse(node string, response response) verdict {
 		// A linearizable key has recorded this verdict, so no earlier attempt can apply any more.
 		c.isUnknown = false
 	}
+	if body.Error == "" {
+		// This may be no node at all, so the caller needs to know which address to check.
+		reason = node + ": " + reason
+	}
 	err := c.newError(reason)
 	switch c.status {
 	case http.StatusPreconditionFailed:

@@ -8,9 +8,12 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"reflect"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -193,7 +196,9 @@ func TestLockIsRenewedAndPassesToWaiter(t *testing.T) {
 	rejected(t, errorOf(client.TryLock(ctx, key, time.Minute)), sloop.ErrLocked)
 	short, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
 	defer cancel()
-	rejected(t, errorOf(client.Lock(short, key, time.Minute)), context.DeadlineExceeded)
+	_, err := client.Lock(short, key, time.Minute)
+	rejected(t, err, context.DeadlineExceeded)
+	equal(t, strings.Contains(err.Error(), "may have been stored"), false)
 	waiter := make(chan *sloop.Lock)
 	go func() { waiter <- must(client.Lock(ctx, key, time.Minute)) }()
 	for must(client.Get(ctx, key)).Revision == first.Token() {
@@ -245,13 +250,23 @@ func TestTokensAndCertificatesAreChecked(t *testing.T) {
 	rejected(t, put(untrusted), sloop.ErrUnavailable)
 }
 
+func TestAddressOfAnotherServerIsNamed(t *testing.T) {
+	server := httptest.NewServer(http.NotFoundHandler())
+	defer server.Close()
+	address := server.Listener.Addr().String()
+	client := must(sloop.New(sloop.Config{Nodes: []string{address}, Timeout: time.Minute}))
+	defer client.Close()
+	equal(t, errorOf(client.Get(t.Context(), "k")).Error(), "sloop: "+address+": unexpected response with status 404")
+}
+
 func TestInvalidArgumentsAreRejected(t *testing.T) {
 	ctx, client, key := setUp(t)
-	for _, address := range []string{"", "host:port", "ftp://host", "host/path", "user@host"} {
+	for _, address := range []string{"", "host:port", "host:65536", "ftp://host", "host/path", "user@host"} {
 		equal(t, errorOf(sloop.New(sloop.Config{Nodes: []string{address}})) != nil, true)
 	}
 	for _, err := range []error{
 		errorOf(client.Get(ctx, "")),
+		errorOf(client.Put(ctx, strings.Repeat("k", 1041), nil)),
 		errorOf(client.Put(ctx, key, nil, sloop.Retry(""))),
 		errorOf(client.Put(ctx, key, nil, sloop.Replacing(""))),
 		errorOf(client.Patch(ctx, key, sloop.Patch{Remove: []string{"\xff"}})),

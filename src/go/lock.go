@@ -57,7 +57,12 @@ func (c *Client) lock(ctx context.Context, key string, ttl time.Duration, waits 
 	token, err := lease.acquire(ctx, waits)
 	for waits && (errors.Is(err, ErrLocked) || errors.Is(err, ErrUnavailable)) {
 		if pause(ctx, tick); ctx.Err() != nil {
-			err = fmt.Errorf("sloop: stopped waiting for the lock %s: %w (%v)", key, ctx.Err(), err)
+			// A wait in line that is cut short looks like a failed write, but is withdrawn below.
+			var cause string
+			if !errors.Is(err, ErrMayHaveWritten) {
+				cause = fmt.Sprintf(" (%v)", err)
+			}
+			err = fmt.Errorf("sloop: stopped waiting for the lock %s: %w%s", key, ctx.Err(), cause)
 			break
 		}
 		token, err = lease.acquire(ctx, waits)

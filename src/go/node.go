@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -53,7 +54,7 @@ func newNode(address string, connections *http.Transport) (*node, error) {
 		text = "http://" + address
 	}
 	u, err := url.Parse(strings.TrimSuffix(text, "/"))
-	if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Hostname() == "" ||
+	if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Hostname() == "" || !isPort(u.Port()) ||
 		*u != (url.URL{Scheme: u.Scheme, Host: u.Host}) {
 		return nil, fmt.Errorf("sloop: %q is not an address such as host:7601 or https://host:7601", address)
 	}
@@ -64,6 +65,12 @@ func newNode(address string, connections *http.Transport) (*node, error) {
 		u.Host = net.JoinHostPort(u.Hostname(), defaultPort)
 	}
 	return &node{url: u, connections: connections}, nil
+}
+
+// isPort reports whether the port of a URL is absent or in range.
+func isPort(text string) bool {
+	_, err := strconv.ParseUint(text, 10, 16)
+	return text == "" || err == nil
 }
 
 // exchange sends one request. Ending its context closes the connection, which tells the node to drop a write if it

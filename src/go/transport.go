@@ -27,6 +27,8 @@ const (
 	maxBackoff      = 500 * time.Millisecond
 	// A smaller difference between our clock and the nodes' is harmless, and cannot be measured.
 	maxClockError = 2 * time.Second
+	// A node rejects a far longer key without saying that it has written nothing.
+	maxKeyBytes = 1040
 	// With the name Idempotency-Key, net/http would resend a write without telling us.
 	operationHeader = "X-Sloop-Op-Id"
 )
@@ -94,6 +96,9 @@ func (c *Client) send(parent context.Context, r *request) (*reply, error) {
 func validate(r *request) error {
 	if r.path == keyPath("") && !r.query.Has("prefix") {
 		return errors.New("sloop: a key cannot be empty")
+	}
+	if len(r.writtenKey) > maxKeyBytes {
+		return fmt.Errorf("sloop: a key can have up to %d bytes, not %d", maxKeyBytes, len(r.writtenKey))
 	}
 	for name, values := range r.header {
 		if !headerValue.MatchString(values[0]) {

@@ -88,10 +88,12 @@ export class Call {
       this.#onFailure(node, error, mayHaveWritten !== false)
       return { retryAfter: failure.retryAfterMs ?? (Number(response.retryAfter) * 1000 || 0) }
     }
+    // This may be no node at all, so the caller needs to know which address to check.
+    const reason = (failedKey ?? json).error === undefined ? `${node}: ${error}` : error
     if (mayHaveWritten !== false) this.#isUnknown = !!write
     // A `=` key has recorded this verdict, so no earlier attempt can apply any more.
     else if (failure.settled) this.#isUnknown = false
-    const message = this.#describe(error)
+    const message = this.#describe(reason)
     if (status === 412) throw new PreconditionFailedError(message, BigInt(failure.revision ?? 0), this.#details())
     throw new (status === 410 ? CursorExpiredError : SloopError)(message, this.#details())
   }

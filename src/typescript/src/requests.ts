@@ -5,6 +5,9 @@ import { inspect } from 'node:util'
 
 import { percentEncode, toBytes } from './bytes.ts'
 
+/** A node rejects a far longer key without saying that it has written nothing. */
+const MAX_KEY_BYTES = 1040
+
 export interface CallOptions {
   /** Time limit in milliseconds, including all retries. The default is that of the client. */
   timeout?: number
@@ -160,6 +163,9 @@ export function isLinearizable(key: string): boolean {
 export function keyBytes(key: string): Buffer {
   const bytes = toBytes('a key', key)
   if (bytes.length === 0) throw new RangeError('a key cannot be empty')
+  if (bytes.length > MAX_KEY_BYTES) {
+    throw new RangeError(`a key can have up to ${MAX_KEY_BYTES} bytes, not ${bytes.length}`)
+  }
   return bytes
 }
 

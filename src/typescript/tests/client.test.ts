@@ -4,6 +4,8 @@ import assert from 'node:assert/strict'
 import { randomUUID } from 'node:crypto'
 import { once } from 'node:events'
 import { readFileSync } from 'node:fs'
+import { createServer } from 'node:http'
+import type { AddressInfo } from 'node:net'
 import { test } from 'node:test'
 import { setTimeout as sleep } from 'node:timers/promises'
 
@@ -159,6 +161,14 @@ test('tokens and certificates are checked', async () => {
     error instanceof UnavailableError && !error.mayHaveWritten)
 })
 
+test('the address of another server is named', async () => {
+  await using server = createServer((_, response) => response.writeHead(404).end()).listen(0, '127.0.0.1')
+  await once(server, 'listening')
+  const address = `127.0.0.1:${(server.address() as AddressInfo).port}`
+  using mistaken = new Client(address, { timeout: 60_000 })
+  await assert.rejects(mistaken.get('k'), { message: `${address}: unexpected response with status 404` })
+})
+
 test('invalid arguments are rejected', async () => {
   for (const address of ['', 'host:port', 'ftp://host', 'host/path', 'user@host']) {
     assert.throws(() => new Client(address), TypeError)
@@ -166,6 +176,7 @@ test('invalid arguments are rejected', async () => {
   assert.throws(() => new Client('http://host', { tls: {} }), /not encrypted/)
   assert.throws(() => new Client('host', { tls: { ca: 'ca.pem' } }), /not its path/)
   await assert.rejects(client.get(''), /cannot be empty/)
+  await assert.rejects(client.put('é'.repeat(521), ''), /up to 1040 bytes, not 1042/)
   await assert.rejects(client.put('k', 17 as never), /must be a string or bytes/)
   await assert.rejects(client.put('k', '😀'.slice(0, 1)), /surrogate/)
   await assert.rejects(client.put('k', '', { ttl: NaN }), /ttl must be/)

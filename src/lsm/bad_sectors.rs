@@ -39,7 +39,6 @@ impl BadSectors {
     /// # Errors
     /// Returns [`LsmError::BadSector`] if the read keeps failing while the rest of the disk works, and otherwise the
     /// error of its last attempt.
-    #[expect(clippy::disallowed_methods, reason = "nothing announces the end of a disk fault")]
     pub fn read<T>(&self, read: impl Fn() -> Result<T, LsmError>) -> Result<T, LsmError> {
         let Some((lsm, probe)) = &self.paths else { return read() };
         let mut attempts = 0;
@@ -57,6 +56,7 @@ impl BadSectors {
                 return Err(LsmError::BadSector { path });
             }
             attempts += 1;
+            #[expect(clippy::disallowed_methods, reason = "nothing announces the end of a disk fault")]
             thread::sleep(PAUSE);
             if !is_writable(probe) || unreadable_tables(lsm)? > 1 {
                 return Err(error);

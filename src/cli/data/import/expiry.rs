@@ -10,7 +10,7 @@ const MIN_SECONDS: u64 = 946_684_800;
 /// From here on, a number counts milliseconds. As seconds, it would be after the year 9999.
 const MIN_MILLIS: u64 = 1_000_000_000_000;
 
-/// From 11 days on, a duration in milliseconds is as large as Unix seconds. Unlike them, it is nearly always whole days.
+/// From 11 days on, a duration in milliseconds is as large as Unix seconds. Unlike them, it is usually whole days.
 const DAY_MILLIS: u64 = 86_400_000;
 
 /// How databases and people say that there is no expiry.

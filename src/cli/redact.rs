@@ -171,7 +171,7 @@ mod tests {
             ("--tokenhunter2", &["--tokenhunter2"], "--token***"),
             ("--tokenhunter", &["--tokenhunter=="], "--token***"),
             ("-ahunter2", &["-ahunter2"], "-a***"),
-            ("--token-fiel", &["--token-fiel"], "--token-fiel"),
+            ("--token-path", &["--token-path"], "--token-path"),
             ("ada:hunter2@db", &["import", "a.csv", "ada:hunter2@db"], "***@db"),
             ("hunter2@db", &["get", "--HTTP_ADDR=hunter2@db"], "***@db"),
         ] {

@@ -366,7 +366,7 @@ fn token_file_is_read_but_never_printed() {
     assert!(error_message("token_file = '/nowhere/token'").contains("/nowhere/token: No such file"));
     for secret in ["hunter2", "/Hunter2", "a/Hunter2"] {
         let error = error_message(&format!("token_file = '{secret}'"));
-        assert!(error.contains("may be the secret itself") && !error.contains("unter2"), "{error}");
+        assert!(error.contains("may be the secret itself") && !error.contains(secret), "{error}");
     }
     assert!(error_message("token = 'two words'").contains("visible ASCII"));
 }

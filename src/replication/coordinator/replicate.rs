@@ -217,9 +217,9 @@ impl Replication {
     /// Asks as many stand-ins as the layouts of a change need for their quorums. They make the write sloppy, which it
     /// may not have been without the change, so a node that is only late gets more time while all replicas respond.
     fn ask_stand_ins(&mut self, cx: &mut RequestContext) {
-        let patience = (FALLBACK_DELAY + self.network_time).min(cx.time_left() / 2);
+        let delay = (FALLBACK_DELAY + self.network_time).min(cx.time_left() / 2);
         let (partition, time_left) = (self.write.spec.partition, cx.time_left());
-        let is_overdue = cx.now() >= *self.overdue_at.get_or_insert(cx.now() + patience)
+        let is_overdue = cx.now() >= *self.overdue_at.get_or_insert(cx.now() + delay)
             || cx
                 .state
                 .view

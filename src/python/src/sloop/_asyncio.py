@@ -207,7 +207,7 @@ class AsyncioBackend(Backend):
 
     def _on_timer(self) -> None:
         # Input was last polled at about this time. If other callbacks have blocked since, the node is not to blame.
-        polled_at, self._timer_due = self._timer_due, math.inf
+        polled_at, self._timer_due, self._timer = self._timer_due, math.inf, None
         due = math.inf
         for future, until in self._races.items():
             if until <= polled_at:

@@ -114,12 +114,17 @@ def put(
             "write fields with a patch, or put a byte of your own in front"
         )
     request.tail = bytes32(data)
-    request.mode = _write_mode(context, if_absent, if_present, if_unchanged, if_revision)
+    has_condition = if_absent or if_present or if_unchanged is not None or if_revision is not None
+    if has_condition or context is not WriteMode.BLIND:
+        request.mode = _write_mode(context, if_absent, if_present, if_unchanged, if_revision)
+    else:
+        request.mode = wire.BLIND
     if wait:
         if not if_absent:
             raise ArgumentError("wait=True needs if_absent=True")
         request.mode = wire.WAIT_UNTIL_ABSENT
-    _set_expiry(request, ttl, expires_at)
+    if ttl is not None or expires_at is not None:
+        _set_expiry(request, ttl, expires_at)
     return request
 
 
@@ -316,7 +321,8 @@ def method_of[F: Callable[..., Any]](command: Callable[..., Any], method: F, ret
 def _for_key[T](kind: int, key: Data, quorum: Quorum | None, timeout: Duration | None) -> Request[T]:
     key = to_key(key)
     seconds = None if timeout is None else to_timeout(timeout)
-    return Request(kind, bytes16(key), key, _quorum(quorum), wire.SEND_TIME, seconds)
+    required = 0 if quorum is None else _quorum(quorum)
+    return Request(kind, wire.U16.pack(len(key)) + key, key, required, wire.SEND_TIME, seconds)
 
 
 def _for_write[T](

@@ -4,7 +4,7 @@ import copy
 import os
 import random
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from datetime import datetime
 from time import monotonic
 from typing import Any
@@ -25,6 +25,8 @@ from ._types import Change, Data, Duration, Entry, InspectedEntry, Mergeable, Wr
 from ._writers import Writers, escape
 from .errors import Error, ServerError, SiblingsError
 
+# The length of the random operation ID that a write of an ordinary key gets.
+OPERATION_BYTES = 8
 # The maximum delay before an update reads a linearizable key again, after a concurrent write has changed it.
 MAX_CONFLICT_BACKOFF = 0.04
 # A listing pipelines the requests for this many partitions, because even an empty one costs a round trip.
@@ -48,11 +50,19 @@ class Core:
         self.writers = Writers()
         self._driver = Driver(config, backend, self.pool, self.writers)
 
-    async def execute[T](self, request: Request[T], writer: int | None = None) -> T:
+    def execute[T](self, request: Request[T], writer: int | None = None) -> Coroutine[Any, Any, T]:
         """Executes a request with retries. `writer` is a slot that the caller has reserved for a linearizable key."""
-        reserved = self._identify(request) if writer is None else None
+        if request.kind in wire.WRITES and writer is None:
+            if request.is_linearizable:
+                return self._propose(request)
+            if request.operation is None:
+                request.operation = os.urandom(OPERATION_BYTES)
+        return self._driver.execute(request, writer)
+
+    async def _propose[T](self, request: Request[T]) -> T:
+        reserved = self._identify(request)
         try:
-            response: T = await self._driver.execute(request, reserved if writer is None else writer)
+            response: T = await self._driver.execute(request, reserved)
             return response
         finally:
             if reserved is not None:
@@ -100,7 +110,7 @@ class Core:
             if request.kind in wire.WRITES:
                 if request.is_linearizable:
                     return self.writers.take(request.key)
-                request.operation = os.urandom(8)
+                request.operation = os.urandom(OPERATION_BYTES)
         elif request.operation and request.is_linearizable:
             request.operation = escape(request.operation)
         return None

@@ -73,6 +73,8 @@ class Driver:
         self.writers = writers
         self._timeout = config.timeout
         self._hedger = Hedger(config.hedge_percent)
+        # All gets with the default quorum and timeout have the same profile.
+        self._get_profile = self.profile(Request(wire.GET), None)
 
     def profile(self, request: Request[Any], writer: int | None) -> Profile:
         """Describes a request. `writer` is the slot that numbers its operation, if any."""
@@ -91,8 +93,11 @@ class Driver:
 
     async def execute(self, request: Request[Any], writer: int | None) -> Any:
         """Returns the response to a request, or raises its `Error`."""
-        pool, now = self.pool, clock()
-        call = Call(self.profile(request, writer), pool.describe_route(request), self._hedger, now)
+        pool, seconds = self.pool, monotonic()
+        now = int(1e6 * seconds)
+        is_plain_get = request.kind == wire.GET and not request.quorum and request.timeout is None
+        route = pool.describe_route(request)
+        call = Call(self._get_profile if is_plain_get else self.profile(request, writer), route, self._hedger, now)
         effect = call.start(now)
         errors: list[Error] = []
         # The connections that are checked out, with their attempts.
@@ -101,19 +106,24 @@ class Driver:
         response: Any = None
         is_interrupted = True
         try:
+            is_routed = type(effect) is Connect and not (effect.avoided or effect.probe)
+            if is_routed and (connection := pool.checkout_at_once(request, route, held, seconds)):
+                effect = call.on_connected(connection.session.welcome.node, now)
+                if type(effect) is Send:
+                    flights[connection], effect = self._exchange(call, effect, request, writer), WAIT
             while True:
-                if type(effect) is Connect:
-                    if effect.probe:
-                        self.backend.spawn_or_run(self._probe(request, effect.probe))
-                    effect, connection = await self.connect(call, effect, request, held, errors)
-                    if connection and type(effect) is Send:
-                        flights[connection], effect = self._exchange(call, effect, request, writer), WAIT
-                elif type(effect) is Wait and flights:
+                if type(effect) is Wait and flights:
                     await self.backend.race(flights, _wake_at(call, flights))
                     effect, response = self._take_result(call, flights, held, writer, errors)
                 elif type(effect) is Succeed:
                     is_interrupted = False
                     return finish(effect, response) if effect.is_hedged or effect.is_incomplete else response
+                elif type(effect) is Connect:
+                    if effect.probe:
+                        self.backend.spawn_or_run(self._probe(request, effect.probe))
+                    effect, connection = await self.connect(call, effect, request, held, errors)
+                    if connection and type(effect) is Send:
+                        flights[connection], effect = self._exchange(call, effect, request, writer), WAIT
                 elif type(effect) is Standby and flights:
                     effect = self._hedge(call, effect, request, flights, held)
                 elif type(effect) is Wait:

@@ -17,11 +17,11 @@ from typing import Any
 
 from . import _commands
 from ._backend import Backend, Connection, Endpoint, Event
-from ._call import Route
 from ._config import Address, Config
 from ._protocol import (
     ANY_CORE,
     CHANGE_FEED,
+    CHANGES,
     FIELDS,
     HASHES,
     KEY_TTL,
@@ -33,7 +33,7 @@ from ._protocol import (
     handshake,
 )
 from ._reach import is_local, restrict
-from ._routing import REDIAL_INTERVAL, Router, Target
+from ._routing import REDIAL_INTERVAL, CachedRoute, Router, Target
 from ._session import PING_TIMEOUT, PORT_HINT, PROBE_DELAY, Exchange
 from ._types import Ring
 from .errors import AuthenticationError, ClientClosed, Error, ServerError, TLSError, Unavailable
@@ -148,7 +148,25 @@ class Pool:
                 held[target] = connection
                 return connection
 
-    def describe_route(self, request: Request[Any]) -> Route:
+    def checkout_at_once(
+        self, request: Request[Any], route: CachedRoute, held: dict[Target, Connection], now: float
+    ) -> Connection | None:
+        """Does what `checkout` does for a first attempt, or returns None if that takes more than a free connection."""
+        with self._mutex:
+            # The change feed needs the router every time, to keep a standby connection.
+            if route.target is None and request.kind != CHANGES:
+                choice = self.router.route(request, (), now)
+                route.target = None if choice.is_last_resort else choice.target
+            target = route.target
+            if target is None or self.is_closed or self.router.wanted or now >= self._next_refresh:
+                return None
+            free = self._claim(target)
+        if free and self._if_usable(free):
+            held[target] = free
+            return free
+        return None
+
+    def describe_route(self, request: Request[Any]) -> CachedRoute:
         return self.router.describe(request, self._mutex)
 
     def targets(self, requests: list[Request[Any]]) -> list[Target | None]:

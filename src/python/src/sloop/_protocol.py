@@ -214,8 +214,9 @@ class Request[T]:
                 if attempt.max_delay:
                     max_delay_ms = min(attempt.max_delay // 1000, 0xFFFF)
                 # The rest is for the network.
-                deadline = min(deadline, 0.9e-6 * attempt.timeout)
-            deadline_ms = int(1000 * min(deadline, MAX_DEADLINE)) or 1
+                if (limit := 0.9e-6 * attempt.timeout) < deadline:
+                    deadline = limit
+            deadline_ms = int(1000 * (deadline if deadline < MAX_DEADLINE else MAX_DEADLINE)) or 1
             age_ms = 0
             if self.first_sent is None:
                 self.first_sent = now
@@ -320,7 +321,11 @@ class Reader:
 
     def frame(self) -> tuple[int, Any]:
         """Reads what follows the length of a frame. Returns the request ID, and the response or `ServerError`."""
-        request_id, kind = self.unpack(_FRAME_START)
+        try:
+            request_id, kind = _FRAME_START.unpack_from(self._data, self._offset)
+        except struct.error:
+            raise self._truncated(_FRAME_START.size) from None
+        self._offset += _FRAME_START.size
         response = self.response(kind)
         if self._offset != len(self._data):
             raise ProtocolError(f"a response has {len(self._data) - self._offset} trailing bytes")
@@ -361,18 +366,34 @@ class Reader:
         raise ProtocolError(f"a response has the unknown kind {kind:#x}")
 
     def entry(self) -> Entry:
-        report, length = self.unpack(_READ)
-        context = self.take(length)
-        siblings = self.named_siblings() if report[4] & _HAS_FIELDS else self.list_of(self.sibling)
-        names = self.list_of(self.text16) if report[4] & _HAS_NAMES else []
-        fields_expire_at = self.u64() / 1000 if report[4] & _HAS_KEY_TTL else None
+        """Reads the result of a get. Gets are frequent, so the usual parts are read without calling other methods."""
+        siblings, data = [], self._data
+        try:
+            report, length = _READ.unpack_from(data, self._offset)
+            start = self._offset + _READ.size
+            offset = start + length
+            context, flags = data[start:offset], report[4]
+            if not flags & _HAS_FIELDS:
+                (count,) = U32.unpack_from(data, offset)
+                offset += U32.size
+                for _ in range(count):
+                    actor, counter, written_ms, expires_ms, size = _SIBLING.unpack_from(data, offset)
+                    start = offset + _SIBLING.size
+                    offset = start + size
+                    dot, expires_at = Dot(actor, counter), expires_ms / 1000 or None
+                    siblings.append(Sibling(data[start:offset], dot, written_ms / 1000, expires_at))
+        except struct.error:
+            raise ProtocolError(f"a response is truncated: it ends after {len(data)} bytes") from None
+        if offset > len(data):
+            raise self._truncated(offset - self._offset)
+        self._offset = offset
+        if flags & _HAS_FIELDS:
+            siblings = self.named_siblings()
+        names = self.list_of(self.text16) if flags & _HAS_NAMES else []
+        fields_expire_at = self.u64() / 1000 if flags & _HAS_KEY_TTL else None
         if length == 13 and siblings and siblings[0].value.startswith(HASH_PREFIX):
             fields_expire_at = siblings[0].expires_at
         return Entry(siblings, context, _quorum_report(report, False), names, fields_expire_at)
-
-    def sibling(self) -> Sibling:
-        actor, counter, written_ms, expires_ms, length = self.unpack(_SIBLING)
-        return Sibling(self.take(length), Dot(actor, counter), written_ms / 1000, expires_ms / 1000 or None)
 
     def named_siblings(self) -> list[Sibling]:
         """Reads the siblings of a key with fields. There may be thousands, so the loop calls no other method."""

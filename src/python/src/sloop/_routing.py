@@ -46,6 +46,14 @@ class Choice(NamedTuple):
 
 
 @dataclass(slots=True)
+class CachedRoute(Route):
+    """A route that all requests of a kind share, until the ring or the connections change."""
+
+    target: Target | None = None
+    """What `Router.route` has chosen for their first attempts, unless that is a last resort."""
+
+
+@dataclass(slots=True)
 class _Health:
     failures: int = 0
     connect_after: float = -math.inf
@@ -77,7 +85,7 @@ class Router:
         # The region of the first node, in which requests with a local quorum stay.
         self._region: str | None = None
         self._routes: dict[tuple[int | None, bool, bool], Choice] = {}
-        self._descriptions: dict[Hashable, Route] = {}
+        self._descriptions: dict[Hashable, CachedRoute] = {}
 
     def route(self, request: Request[Any], tried: Collection[str], now: float) -> Choice:
         """Returns the best open connection for a request, and adds a better one to `wanted`.
@@ -91,7 +99,7 @@ class Router:
         partition, needs_proposer, is_local = None, False, False
         if ring := self.ring:
             partition = partition_of(request.key, ring.partitions) if request.key else request.partition
-            needs_proposer = request.is_linearizable and request.kind in WRITES
+            needs_proposer = request.kind in WRITES and request.is_linearizable
             is_local = self._is_local(request)
         kind = partition, needs_proposer, is_local
         if tried:
@@ -103,7 +111,7 @@ class Router:
                 self._routes[kind] = route
         return route
 
-    def describe(self, request: Request[Any], mutex: AbstractContextManager[object]) -> Route:
+    def describe(self, request: Request[Any], mutex: AbstractContextManager[object]) -> CachedRoute:
         """Returns what a call needs to know about the nodes for a request. Only a cache miss takes the `mutex`."""
         key, ring = request.key, self.ring
         partition = partition_of(key, ring.partitions) if ring and key else request.partition
@@ -116,7 +124,7 @@ class Router:
                 route = self._descriptions[kind] = self._describe(request, partition)
         return route
 
-    def _describe(self, request: Request[Any], partition: int | None) -> Route:
+    def _describe(self, request: Request[Any], partition: int | None) -> CachedRoute:
         ring, is_local = self.ring, self._is_local(request)
         replicas = ring.preference_list(partition) if ring and partition is not None else []
         inside = [node for node in replicas if not is_local or node.region == self._region]
@@ -129,7 +137,7 @@ class Router:
         is_replicated = ring is None or ring.replication_factor > 1
         may_seek = is_replicated and bool(request.key) and not request.is_linearizable and not is_local
         live = [node.name for node in inside if node.up]
-        return Route(live, ring.replication_factor if ring else None, network_time, may_seek)
+        return CachedRoute(live, ring.replication_factor if ring else None, network_time, may_seek)
 
     def _rtt(self, name: str) -> int:
         """Returns the round trip to a node in milliseconds, which is 0 within one site. A handshake takes two."""
@@ -141,9 +149,10 @@ class Router:
         self._descriptions.clear()
 
     def _is_local(self, request: Request[Any]) -> bool:
-        if request.quorum or request.is_linearizable or self.ring is None:
+        if request.quorum or self.ring is None:
             return request.quorum == LOCAL_QUORUM
-        return self.ring.local_writes if request.kind in WRITES else self.ring.local_reads
+        is_default = self.ring.local_writes if request.kind in WRITES else self.ring.local_reads
+        return is_default and not request.is_linearizable
 
     def replicas(self, request: Request[Any]) -> list[RingNode]:
         """Returns the replicas of a request's key, including those that seem down, or none without a ring."""

@@ -165,6 +165,12 @@ class Session:
         """Encodes as many queued requests as the node accepts, and a ping if one is due."""
         if not self._in_flight and not self._ping:
             self.active_at = now
+            # Most requests are alone on their connection, and need none of the limits below.
+            if len(self._unsent) == 1 and not (self._unsent_waiters or self._transfer):
+                exchange = self._unsent[0]
+                left = exchange.deadline - now
+                if exchange.remaining == 1 and left > exchange.timeout / 4:
+                    return self._encode_next(self._unsent.pop(), left, now)
         frames = []
         if self._in_flight and not self._ping and now >= self.active_at + PROBE_DELAY:
             frames.append(self._encode_ping(now))
@@ -176,24 +182,12 @@ class Session:
             if not unsent:
                 break
             exchange = unsent[0]
-            index = exchange.sent
             left = exchange.deadline - now + (self._transfer.time_since_progress(now) if self._transfer else 0)
             # A request that was sent just before its deadline would have an unknown outcome.
-            if left <= (0 if index else exchange.timeout / 4):
+            if left <= (0 if exchange.sent else exchange.timeout / 4):
                 self.cancel(exchange, f"could not send the request within {exchange.timeout:.3g} s")
             if exchange.remaining:
-                self._last_id += 1
-                request_id = self._last_id
-                # The node gives up a little earlier than the client, so that its more precise error arrives in time.
-                attempt = exchange.attempts[index] if exchange.attempts else None
-                frame = exchange.requests[index].encode(request_id, 0.9 * left, now, attempt)
-                if self._sent_bytes + len(frame) - self._delivered_bytes > LARGE_UPLOAD_BYTES and not self._ping:
-                    frames.append(self._encode_ping(now))
-                frames.append(frame)
-                self._sent_bytes += len(frame)
-                self._in_flight[request_id] = exchange, index, self._sent_bytes
-                self._waiters_in_flight += exchange.waits
-                exchange.sent += 1
+                frames.append(self._encode_next(exchange, left, now))
             if not exchange.remaining or exchange.sent == len(exchange.requests):
                 unsent.popleft()
         return b"".join(frames)
@@ -259,15 +253,15 @@ class Session:
         if self._input:
             self._input += data
             buffer = self._input
-        start = 0
+        start, size = 0, len(buffer)
         try:
-            while len(buffer) - start >= 4:
+            while size - start >= 4:
                 (length,) = U32.unpack_from(buffer, start)
                 if length > self.welcome.response_bytes:
                     raise ProtocolError(f"a response has the invalid length {length}")
                 end = start + 4 + length
-                if end > len(buffer):
-                    if length > LARGE_RESPONSE_BYTES and len(buffer) - start >= 12:
+                if end > size:
+                    if length > LARGE_RESPONSE_BYTES and size - start >= 12:
                         self._on_progress(U64.unpack_from(buffer, start + 4)[0], now)
                     break
                 request_id, response = Reader(bytes(buffer[start + 4 : end])).frame()
@@ -280,7 +274,7 @@ class Session:
             self.close(str(error))
         if buffer is self._input:
             del self._input[:start]
-        elif start < len(buffer):
+        elif start < size:
             self._input += buffer[start:]
 
     def _on_progress(self, request_id: int, now: float) -> None:
@@ -317,7 +311,25 @@ class Session:
             raise ProtocolError(f"the node closed the connection: {response}")
         else:
             raise ProtocolError(f"a response has the unknown ID {request_id}")
-        self._delivered_bytes = max(self._delivered_bytes, position)
+        if position > self._delivered_bytes:
+            self._delivered_bytes = position
+
+    def _encode_next(self, exchange: Exchange, left: float, now: float) -> bytes:
+        """Encodes the next request of an exchange that has `left` seconds, after a ping if it is a large upload."""
+        index = exchange.sent
+        self._last_id += 1
+        request_id = self._last_id
+        attempt = exchange.attempts[index] if exchange.attempts else None
+        # The node gives up a little earlier than the client, so that its more precise error arrives in time.
+        frame = exchange.requests[index].encode(request_id, 0.9 * left, now, attempt)
+        size = len(frame)
+        if self._sent_bytes + size - self._delivered_bytes > LARGE_UPLOAD_BYTES and not self._ping:
+            frame = self._encode_ping(now) + frame
+        self._sent_bytes += size
+        self._in_flight[request_id] = exchange, index, self._sent_bytes
+        self._waiters_in_flight += exchange.waits
+        exchange.sent += 1
+        return frame
 
     def _encode_ping(self, now: float) -> bytes:
         self._last_id += 1

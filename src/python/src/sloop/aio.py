@@ -158,6 +158,8 @@ class AsyncClient:
     def _get_core(self) -> Core:
         if self._is_closed:
             raise ClientClosed("the client is closed")
+        if self._state and self._state[0].loop is asyncio.get_running_loop():
+            return self._state[1]
         return self._bind()[1]
 
     def _bind(self) -> tuple[AsyncioBackend, Core]:

@@ -101,12 +101,13 @@ impl Header {
         let is_last = all.iter().all(|other| other.line <= above.line);
         let is_set_apart = above.width() == 1 && is_last && above.line + 1 < self.line;
         // A title with a comma has a space after it.
-        let is_as_wide = above.width() >= self.width() && (self.syntax.is_padded || !above.syntax.is_padded);
+        let has_same_style = self.syntax.is_padded || !above.syntax.is_padded;
+        let is_as_wide = above.width() >= self.width() && has_same_style;
         let mut key_cells = self.names.iter().zip(&above.names).filter(|(name, _)| key.uses(name));
         // Labels end with a colon, and an empty row follows a block of titles.
-        let touches_header = all.iter().any(|other| other.line + 1 == self.line);
+        let continues = has_same_style && all.iter().any(|other| other.line + 1 == self.line);
         let may_be_key = |cell: &str| {
-            (has_digit(cell) && !cell.contains(' ')) || (touches_header && !cell.is_empty() && !cell.ends_with(':'))
+            (has_digit(cell) && !cell.contains(' ')) || (continues && !cell.is_empty() && !cell.ends_with(':'))
         };
         let is_record =
             above.names.len() == self.names.len() && above.width() > 1 && key_cells.all(|(_, cell)| may_be_key(cell));

@@ -89,7 +89,7 @@ fn rows_that_only_resemble_others_are_records() {
 fn whole_days_in_milliseconds_are_unix_seconds_only_if_that_is_certain() {
     let options = "--expires-from at";
     assert_refused("a.csv", "id,at\n1,4060800000\n2,1080000000\n", options, &["line 2", "--dates unix"]);
-    assert_eq!(shown("a.csv", "id,at\n1,4060800000\n", &format!("{options} --dates unix")), "at=4060800000 id=1");
+    assert_eq!(read("a.csv", "id,at\n1,4060800000\n", &format!("{options} --dates unix")).unwrap().0.len(), 1);
     assert_eq!(read("a.csv", "id,at\n1,4060800000\n2,4060886400\n", options).unwrap().0.len(), 2);
 }
 

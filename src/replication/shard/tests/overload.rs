@@ -124,11 +124,11 @@ fn patches_of_a_large_key_wait_for_the_store_as_puts_do() {
     let waiting = ["a", "b", "c", "d", "e"].map(|name| harness.request(patch(name, 1)));
     harness.is_store_full = true;
     harness.finish_loads();
-    assert_eq!(harness.wal.len(), 2);
+    assert!(harness.wal.is_empty());
 
     harness.is_store_full = false;
     harness.feed(Input::Timers);
-    assert!(harness.wal.len() < waiting.len(), "the store must get a chance to push back");
+    assert!((1..waiting.len()).contains(&harness.wal.len()), "the store must get a chance to push back");
     for _ in waiting {
         harness.sync();
     }
@@ -148,10 +148,12 @@ fn merges_that_have_waited_for_their_key_are_not_all_logged_at_once() {
     }
     harness.is_store_full = true;
     harness.finish_loads();
-    assert_eq!(harness.wal.len(), 2);
+    assert!(harness.wal.is_empty());
 
     harness.is_store_full = false;
-    for _ in 0..3 {
+    harness.feed(Input::Timers);
+    assert!((1..5).contains(&harness.wal.len()), "the store must get a chance to push back");
+    for _ in 0..5 {
         harness.sync();
     }
     assert_eq!(*harness.durable[&key("k")], versions);

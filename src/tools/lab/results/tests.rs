@@ -161,7 +161,7 @@ fn extreme(experiment: &Experiment, assertion: &Assertion, is_high: bool) -> Exp
                 let is_selected = number / 2 % 2 < share;
                 let is_success = match assertion.measure {
                     Some(Measure::Failed) => !is_selected,
-                    Some(Measure::InTime | Measure::Throughput) => is_selected,
+                    Some(Measure::InTime | Measure::Throughput | Measure::Goodput) => is_selected,
                     _ => true,
                 };
                 let op_result = match (is_success, assertion.measure) {
@@ -180,7 +180,7 @@ fn extreme(experiment: &Experiment, assertion: &Assertion, is_high: bool) -> Exp
                     ..Sample::new((seconds * 1e6) as i64, latency_us, operation, op_result)
                 }
             });
-            GroupResult { samples: samples.collect(), seconds: 1.0, capacity: None }
+            GroupResult { samples: samples.collect(), seconds: 1.0, capacity: Some(40.0) }
         };
         let mut metrics = vec![];
         if let Some(metric) = &assertion.metric {

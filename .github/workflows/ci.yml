@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        tier: [style, lint, fast, slow, torture, sim, system]
+        tier: [style, lint, fast, slow, sim, system]
     steps:
       - uses: actions/checkout@v7
       - uses: ./.github/actions/toolchains

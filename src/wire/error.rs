@@ -8,6 +8,8 @@
 //! - From 100, nothing was written, and the same request may succeed later.
 //! - From 200, the write may have taken effect, or may still do so.
 
+use std::fmt::Write;
+
 use bytes::{BufMut, BytesMut};
 
 use super::codec::{DecodeError, Reader, Result, UNKNOWN_STALENESS, put_bytes32, put_text, put_u64s, unknown_tag};
@@ -32,6 +34,9 @@ impl From<DecodeError> for ServerError {
     }
 }
 
+/// Most messages are shorter than this.
+const USUAL_TEXT_BYTES: usize = 128;
+
 /// Encodes an error.
 pub fn put_error(out: &mut BytesMut, error: &ServerError) {
     let (code, first, second) = encoded_fields(error);
@@ -46,7 +51,12 @@ pub fn put_error(out: &mut BytesMut, error: &ServerError) {
         | ServerError::ChangesDisabled { reason: text }
         | ServerError::Unreadable { reason: text }
         | ServerError::Other { text, .. } => put_text(out, text, MAX_TEXT_BYTES),
-        other => put_text(out, &other.to_string(), MAX_TEXT_BYTES),
+        other => {
+            // An overloaded node sends far more errors than replies, so the text must not grow piece by piece.
+            let mut text = String::with_capacity(USUAL_TEXT_BYTES);
+            write!(text, "{other}").expect("a string takes any text");
+            put_text(out, &text, MAX_TEXT_BYTES);
+        }
     }
     if let ServerError::PreconditionFailed { context, .. } = error {
         put_bytes32(out, context);

@@ -7,7 +7,9 @@
 //! are fast, and flows that share a bottleneck converge to equal shares of it.
 //!
 //! Further requests wait in their flow's queue, where they cost no CPU time. They are rejected once they have used a
-//! quarter of their time, so a request that starts has enough left to finish.
+//! quarter of their time, so a request that starts has enough left to finish. A queue in which that happens holds more
+//! than a burst. Until it is empty again, it takes only the requests that it will start in time, and rejects the others
+//! at once.
 //!
 //! Requests from peers are not subject to a window, because their sender has admitted the request that they serve.
 
@@ -110,6 +112,8 @@ struct Flow {
     /// By how much slow reads have shrunk the minimum window.
     penalty: u64,
     queue: VecDeque<Queued>,
+    /// Whether a request has expired in the queue since it was last empty.
+    is_overloaded: bool,
     /// Memory of the queued requests, or of the waiters in flight.
     bytes: usize,
 }
@@ -270,15 +274,17 @@ impl Admission {
         self.in_flight.insert(id, Started { flow: class.flow, at: now, bytes: class.bytes });
     }
 
-    /// Queues a request, or rejects it if its flow has no memory left.
+    /// Queues a request, or rejects it if its flow has no memory left or would not start it in time.
     pub(crate) fn enqueue(&mut self, now: Instant, id: RequestId, class: &Class, request: Request, arrival: Arrival) {
-        if !self.flows.get(&class.flow).is_some_and(|flow| self.has_memory_for(flow)) {
+        let max_wait = (arrival.deadline.since(now) / 4).min(max_start_delay(&request));
+        if !self.flows.get(&class.flow).is_some_and(|flow| self.has_memory_for(flow) && flow.has_time(max_wait)) {
             return self.totals.rejected.push(id);
         }
         let flow = self.flows.get_or_default(class.flow);
         flow.target = class.target;
         flow.bytes += self.totals.add(&request);
-        let expires_at = now + (arrival.deadline.since(now) / 4).min(max_start_delay(&request));
+        flow.is_overloaded &= !flow.queue.is_empty();
+        let expires_at = now + max_wait;
         flow.queue.push_back(Queued { id, request: Box::new(request), arrival, queued_at: now, expires_at });
     }
 
@@ -340,6 +346,7 @@ impl Admission {
                 self.in_flight.insert(id, Started { flow: flow_id, at: now, bytes: 0 });
                 return Some((id, request, arrival));
             }
+            flow.is_overloaded = true;
             self.totals.rejected.push(id);
         }
         None
@@ -369,6 +376,7 @@ impl Admission {
             flow.finished = flow.finished.saturating_mul(micros(flow.target)) / (micros(flow.target) + elapsed).max(1);
             // A long timeout is no reason to wait for a flow in which nothing succeeds.
             let is_stuck = now.since(flow.last_finished_at) >= DEFAULT_TIMEOUT;
+            flow.is_overloaded |= flow.queue.front().is_some_and(|queued| now >= queued.expires_at);
             flow.reject_where(&mut self.totals, |queued| {
                 now >= queued.expires_at || (is_stuck && now.since(queued.queued_at) >= DEFAULT_TIMEOUT)
             });
@@ -379,7 +387,17 @@ impl Admission {
 
 impl Flow {
     fn has_room(&self) -> bool {
-        self.in_flight < self.min_window.saturating_sub(self.penalty).max(1) + self.finished / SCALE
+        self.in_flight < self.window()
+    }
+
+    fn window(&self) -> u64 {
+        self.min_window.saturating_sub(self.penalty).max(1) + self.finished / SCALE
+    }
+
+    /// Returns whether a request that may wait this long is worth queueing. An overloaded flow starts about one window
+    /// in each target latency, and the request must still start if that rate halves.
+    fn has_time(&self, max_wait: Duration) -> bool {
+        !self.is_overloaded || 2 * self.queue.len() as u64 * micros(self.target) <= self.window() * micros(max_wait)
     }
 
     fn reject_where(&mut self, totals: &mut QueueTotals, is_rejected: impl Fn(&Queued) -> bool) {

@@ -263,8 +263,8 @@ pub fn describe_failed_write(message: &str, cause: Option<&ServerError>, may_hav
     }
 }
 
-fn in_parentheses(cause: Option<Refusal>) -> String {
-    cause.map(|cause| format!(" ({cause})")).unwrap_or_default()
+fn in_parentheses(cause: Option<Refusal>) -> impl std::fmt::Display {
+    std::fmt::from_fn(move |f| cause.map_or(Ok(()), |cause| write!(f, " ({cause})")))
 }
 
 fn too_stale_message(max_staleness_ms: u32, staleness_ms: Option<u32>) -> String {

@@ -48,6 +48,17 @@ fn excess_load_is_rejected_before_it_is_written() {
 }
 
 #[test]
+fn lasting_overload_keeps_the_queue_short_but_a_later_burst_may_fill_it() {
+    let mut harness = Harness::new();
+    harness.offer(800, 5 * RECORDS_PER_TICK);
+    let served_in_time = RECORDS_PER_TICK * (DEFAULT_TIMEOUT / 4).div_duration_f64(TICK) as usize;
+    assert!((1..served_in_time).contains(&harness.shard.admission.queued()), "{}", harness.shard.admission.queued());
+
+    harness.offer(200, 0);
+    assert!(harness.offer(1, 2 * served_in_time).iter().all(Result::is_ok));
+}
+
+#[test]
 fn window_grows_only_while_replies_are_fast() {
     let batches = |fsync_time| {
         let mut harness = Harness::new();

@@ -47,6 +47,10 @@ pub struct SloopCodec {
     get: RequestOptions,
     put: RequestOptions,
     delete: RequestOptions,
+    /// The buffer in which requests are encoded.
+    frame: BytesMut,
+    /// The latest error of a request. Under overload, most replies repeat it.
+    last_error: Option<(ServerError, RequestError)>,
 }
 
 /// The options of all requests. The defaults are those of the bundled clients.
@@ -91,6 +95,8 @@ impl SloopCodec {
             get: read,
             put: RequestOptions { expiry, ..write },
             delete: write,
+            frame: BytesMut::new(),
+            last_error: None,
         })
     }
 
@@ -178,10 +184,10 @@ impl Codec for SloopCodec {
         // The protocol lets this clock wrap around.
         let sent_at_ms = now.saturating_duration_since(self.epoch).as_millis() as u32;
         let request = self.request(slot, request, Some(SendTime { sent_at_ms, max_delay_ms: 0 }));
-        let mut frame = BytesMut::new();
-        encode_request(&mut frame, CorrelationId(u64::from(slot.0) + 1), &ClientRequest::Single(request))
+        self.frame.clear();
+        encode_request(&mut self.frame, CorrelationId(u64::from(slot.0) + 1), &ClientRequest::Single(request))
             .expect("a key, a value and a context from a node fit in a frame");
-        out.extend_from_slice(&frame);
+        out.extend_from_slice(&self.frame);
     }
 
     fn decode<'a>(&mut self, from: &'a [u8], _out: &mut Vec<u8>) -> Result<Option<Decoded<'a>>, RequestError> {
@@ -208,7 +214,11 @@ impl Codec for SloopCodec {
             }
             Peek::Write => Outcome::Written,
             Peek::Error(error) if id == CorrelationId::NONE => return Err(request_error(&error)),
-            Peek::Error(error) => Outcome::Failed(request_error(&error)),
+            Peek::Error(error) => {
+                self.last_error.take_if(|(last, _)| *last != error);
+                let (_, failure) = self.last_error.get_or_insert_with(|| (error.clone(), request_error(&error)));
+                Outcome::Failed(failure.clone())
+            }
             Peek::Other { kind } => {
                 return Err(RequestError::malformed(format!("unexpected response of kind {kind:#04x}")));
             }

@@ -32,6 +32,10 @@ use crate::state::verdict::Verdict;
 /// nothing else while it merges them.
 const PAGE_BYTES: u32 = 96 * 1024;
 
+/// The same on a saturated core. There a page waits in queues for far longer than it takes to merge, and small pages
+/// would fall ever further behind the writes.
+const SATURATED_PAGE_BYTES: u32 = 16 * PAGE_BYTES;
+
 /// A request for one page of a change feed.
 #[derive(Debug)]
 pub(super) struct PendingChanges {
@@ -90,7 +94,8 @@ impl PendingChanges {
             return Progress::Pending;
         }
         let partition = self.request.partition(cx.state.ring);
-        let max_bytes = PAGE_BYTES / self.open_logs().max(1) as u32;
+        let page_bytes = if cx.state.is_saturated { SATURATED_PAGE_BYTES } else { PAGE_BYTES };
+        let max_bytes = page_bytes / self.open_logs().max(1) as u32;
         for (&node, member) in &self.cursor.members {
             let from = match member.state {
                 ReadState::Unknown => None,

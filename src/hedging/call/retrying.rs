@@ -63,7 +63,7 @@ impl Call {
     fn record(&mut self, node: Option<NodeId>, Failure { cause, may_have_written }: Failure) {
         self.cause = cause;
         self.failures += 1;
-        if self.has_node_failed() {
+        if self.has_node_failed() || (cause == Cause::Disk && may_have_written) {
             self.tried.extend(node);
         }
         if self.is_searching && cause.is_missed_quorum() {
@@ -84,9 +84,10 @@ impl Call {
     }
 
     /// Returns whether the last failure is a reason to try another node. A search also passes over a node that cannot
-    /// write, if it has led there.
+    /// write, if it has led there, or if the disk has failed during the write. Otherwise that node has tried the others.
     fn has_node_failed(&self) -> bool {
-        let is_unfit = self.cause == Cause::Disk && self.is_searching && self.last_resort.is_some();
+        let is_unfit =
+            self.cause == Cause::Disk && self.is_searching && (self.last_resort.is_some() || self.unknown.is_some());
         self.cause == Cause::Gone || self.cause.is_missed_quorum() || is_unfit
     }
 

@@ -309,3 +309,12 @@ fn unresponsive_node_is_probed_until_it_recovers() {
     client.hedger.on_probe(A, Some(millis(1)), client.now);
     assert_eq!(client.start(profile(Kind::Get)), connect(&[], None));
 }
+
+#[test]
+fn write_moves_on_from_a_disk_that_fails_under_it() {
+    let disk = |may_have_written| move |_| Failure { cause: crate::failure::Cause::Disk, may_have_written };
+    let (attempts, effect) = Client::new().fail_all(profile(Kind::Write), disk(true));
+    assert_eq!(Vec::from_iter(attempts.iter().take(3).map(|(node, _)| *node)), [A, B, C]);
+    assert!(matches!(effect, Effect::Fail { unknown: Some(_), .. }), "{effect:?}");
+    assert_eq!(Client::new().fail_all(profile(Kind::Write), disk(false)).0.len(), 1, "the node has tried the others");
+}

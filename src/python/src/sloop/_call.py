@@ -301,7 +301,7 @@ class Call:
         self._failure = failure
         self._failures += 1
         nodes = () if node is None else (node,)
-        if self._has_node_failed():
+        if self._has_node_failed() or (failure.cause is Cause.DISK and failure.may_have_written):
             self._tried += nodes
         if self._is_searching and failure.cause.is_missed_quorum and self._last_resort is None:
             self._last_resort = node
@@ -314,7 +314,7 @@ class Call:
 
     def _has_node_failed(self) -> bool:
         cause = self._failure.cause
-        is_unfit = cause is Cause.DISK and self._is_searching and self._last_resort is not None
+        is_unfit = cause is Cause.DISK and self._is_searching and (self._last_resort, self._unknown) != (None, None)
         return cause is Cause.GONE or cause.is_missed_quorum or is_unfit
 
     def _end_round(self, now: int) -> Effect:

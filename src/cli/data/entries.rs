@@ -14,8 +14,11 @@ use super::retry::{Retries, with_retries};
 use super::run::key_error;
 use crate::command::{CliError, print_stderr};
 
-/// Maximum number of gets for a batch.
-const MAX_BATCH_KEYS: usize = 100;
+/// Maximum number of gets for a batch of a listing, whose pages leave out mostly large values.
+const MAX_LISTED_GETS: usize = 100;
+
+/// The same for given keys. All of them need a get, and a busy cluster takes about as long for a batch of any size.
+const MAX_GIVEN_GETS: usize = 512;
 
 /// Target size of the values in a batch.
 const TARGET_BATCH_BYTES: usize = 4 * 1024 * 1024;
@@ -106,6 +109,7 @@ pub(super) struct Entries {
     is_in_hash_order: bool,
     /// Number of gets for the next batch.
     batch_size: usize,
+    max_batch_size: usize,
 }
 
 impl Entries {
@@ -114,7 +118,8 @@ impl Entries {
             Some(quorum) => quorum,
             None => with_retries(|| client.cluster_wide_quorum()).await?,
         };
-        Ok(Entries { listing: Some(listing.quorum(quorum)), options, ..Entries::of_keys(client, vec![], quorum) })
+        let listing = Some(listing.quorum(quorum));
+        Ok(Entries { listing, options, max_batch_size: MAX_LISTED_GETS, ..Entries::of_keys(client, vec![], quorum) })
     }
 
     /// Reads these keys instead of a listing. Absent keys are included, without values.
@@ -131,6 +136,7 @@ impl Entries {
             keys: keys.into_iter().map(|key| (key, None)).collect(),
             is_in_hash_order: false,
             batch_size: 1,
+            max_batch_size: MAX_GIVEN_GETS,
         }
     }
 
@@ -180,7 +186,7 @@ impl Entries {
         let bytes: usize = entries.iter().flat_map(|(_, values)| values).map(SavedValue::bytes).sum();
         // Batches grow gradually but shrink immediately, so that large values fit in memory.
         self.batch_size =
-            (batch.len() * TARGET_BATCH_BYTES / bytes.max(1)).clamp(1, MAX_BATCH_KEYS.min(2 * self.batch_size));
+            (batch.len() * TARGET_BATCH_BYTES / bytes.max(1)).clamp(1, self.max_batch_size.min(2 * self.batch_size));
         Ok(entries)
     }
 

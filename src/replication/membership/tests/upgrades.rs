@@ -5,7 +5,8 @@ use std::time::Duration;
 use super::world::World;
 use super::{SEEDS, last_boot_of, seconds, try_join};
 use crate::ids::ClusterVersion;
-use crate::membership::{AdminCommand, CommandError, Input, MembershipEvent, NodeRejection};
+use crate::membership::{AdminCommand, CommandError, CompletedStep, Input, MembershipEvent, NodeRejection};
+use crate::ring::ChangeStep;
 
 const OLD: ClusterVersion = ClusterVersion::PREVIOUS;
 const NEW: ClusterVersion = ClusterVersion(ClusterVersion::LATEST.0 + 1);
@@ -92,6 +93,52 @@ fn old_node_may_leave_but_not_join_a_delayed_upgrade() {
     world.command(0, AdminCommand::Commit).unwrap();
     world.until("the others use the new version", 60, |world| world.cluster_state(0).members.version == NEW);
     assert_eq!(world.nodes[3].disk.as_ref().unwrap().members.version, OLD);
+}
+
+/// Starts a layout change in which n0 has yet to complete its transfers, and cuts n2 off once that has completed them.
+fn transferring(seed: u64) -> World {
+    let mut world = upgraded(seed);
+    world.nodes[0].stuck_at = Some(ChangeStep::Transfer);
+    world.command(0, AdminCommand::Weight(world.id(1), 2)).unwrap();
+    world.command(0, AdminCommand::Commit).unwrap();
+    world.run(seconds(3));
+    assert_eq!([1, 2].map(|index| completed(&world, index)), [CompletedStep::Transfer; 2]);
+    world.isolated.insert(2);
+    world
+}
+
+fn completed(world: &World, index: usize) -> CompletedStep {
+    world.cluster_state(index).members.get(world.id(index)).unwrap().progress.completed
+}
+
+/// n2 may have the new version before the others do, and its barriers would then rely on their resync.
+#[test]
+fn no_node_skips_the_resync_while_an_upgrade_is_being_finalized() {
+    let mut world = transferring(6);
+    world.command(0, AdminCommand::FinalizeUpgrade).unwrap();
+    world.nodes[0].stuck_at = Some(ChangeStep::Resync);
+    world.run(seconds(3));
+    assert!(all_use(&world, OLD));
+
+    world.isolated.clear();
+    world.run(seconds(10));
+    assert!(all_use(&world, NEW));
+    assert_eq!(completed(&world, 0), CompletedStep::Confirm);
+
+    world.nodes[0].stuck_at = None;
+    world.until("the change finishes", 10, |world| world.is_idle(3));
+}
+
+/// The world checks every view.
+#[test]
+fn no_barrier_relies_on_a_resync_that_was_skipped_before_the_upgrade() {
+    let mut world = transferring(7);
+    world.nodes[0].stuck_at = None;
+    world.until("n0 is ready", 1, |world| completed(world, 0) == CompletedStep::Ready);
+    world.command(0, AdminCommand::FinalizeUpgrade).unwrap();
+    world.run(seconds(1));
+    world.isolated.clear();
+    world.until("the change finishes", 20, |world| world.is_idle(3) && all_use(world, NEW));
 }
 
 #[test]

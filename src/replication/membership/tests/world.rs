@@ -543,6 +543,8 @@ impl World {
                 "n{index} is at {:?}, but n{node} has persisted {completed:?}",
                 change.step
             );
+            let relies_on_resync = view.defers_pending_layout() && view.has_data(&view.layout, view.me);
+            assert!(!relies_on_resync || completed < CompletedStep::Resync, "n{index} relies on a resync of n{node}");
         }
     }
 

@@ -94,20 +94,99 @@ fn new_replica_has_the_later_writes_of_its_sources_before_reads_move() {
     );
 }
 
+/// The key's two replicas cannot reach each other, and after the replacement only one of them has the write.
 #[test]
-fn change_that_no_relay_could_finish_can_be_cancelled() {
+fn dead_node_is_replaced_beside_a_cut_link_between_two_replicas() {
+    check(
+        "cluster nodes=3 n=2 hints=off
+         > cut replica2 from replica1 spare1
+         > put k 1 at replica1 -> written
+         > kill spare1
+         > wait 15s
+         > admin replace spare1 at replica1
+         > lose the disk of spare1
+         > heal
+         > cut replica1 from replica2
+         > join spare1 by replica1
+         > wait 5s
+         > stored k at replica2 -> nothing
+         > admin commit at replica1
+         > wait 8s
+         > step at replica2 -> no change
+         > stored k at replica2 -> 1",
+    );
+}
+
+/// With the further cuts, only one of the three other nodes can relay between replica1 and spare1.
+#[test]
+fn change_with_one_replica_finishes_although_links_are_cut_after_reads_have_moved() {
+    for others in ["", "spare2 spare3", "spare3 spare4"] {
+        check(&format!(
+            "cluster nodes=5 n=1 r=1 w=1 feed
+             > put k 1 at replica1
+             > consume the feed
+             > admin zone replica1 a at replica1
+             > admin commit at replica1 at once
+             > wait until spare1 is at read
+             > cut spare1 from replica1 {others}
+             > wait 15s
+             > step at spare1 -> no change
+             > heal
+             > wait 3s
+             > catch up -> passed"
+        ));
+    }
+}
+
+/// The second write leaves a hint with a large value, which is offered before it is sent.
+#[test]
+fn leaving_node_hands_off_across_a_cut_link() {
+    check(
+        "cluster nodes=4
+         > put k 1 at replica1
+         > admin leave replica3 at replica1
+         > admin commit at replica1 at once
+         > wait until replica3 is at transfer
+         > pause the membership of replica2
+         > wait 300ms
+         > cut replica3 from spare1
+         > put k 2 kib=40 at replica3 async
+         > await client -> written
+         > resume replica2
+         > wait until replica3 has exited
+         > stored k at replica3 -> nothing
+         > get k q=3 at spare1 -> found",
+    );
+}
+
+#[test]
+fn single_replica_leaves_across_a_cut_link() {
     check(
         "cluster nodes=3 n=1 r=1 w=1
          > put k 1 at replica1
-         > cut spare1 from spare2
+         > admin leave replica1 at replica1
+         > admin commit at replica1 at once
+         > wait until replica1 is at read
+         > cut replica1 from spare1
+         > wait until replica1 has exited
+         > get k at spare2 -> found 1",
+    );
+}
+
+#[test]
+fn barrier_gathers_a_fallback_across_a_cut_link() {
+    check(
+        "cluster nodes=4 feed hints=off
+         > cut replica3 from replica1 replica2
+         > cut spare1 from replica1 replica2
+         > put k 1 at replica3 -> written
+         > kill replica3
+         > heal
+         > cut spare1 from replica2
          > wait 5s
-         > admin zone replica1 a at replica1
-         > admin commit at replica1
-         > wait 5s
-         > step at spare1 -> resync | transfer
-         > admin cancel at replica1
-         > wait 2s
-         > step at spare1 -> no change",
+         > stored k at replica2 -> nothing
+         > pass a barrier -> passed
+         > stored k at replica2 -> 1",
     );
 }
 

@@ -11,8 +11,8 @@ use crate::scripts::parser::request;
 /// The failover time in docs/concepts/linearizable.md.
 const FAILOVER_TIME: Duration = Duration::from_secs(4);
 
-/// The simulated store is small, so a value of this size takes a group commit of its own, and 100 fill its queue.
-const LONG_KIB: usize = 20;
+/// The simulated store is small, so a value of this size takes a group commit of its own, and 20 fill its queue.
+const LONG_KIB: usize = 100;
 
 const THINK_TIME: Duration = Duration::from_millis(400);
 

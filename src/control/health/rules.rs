@@ -255,7 +255,8 @@ impl Rules<'_> {
                 let report = self.reports.get(&NodeId::from_name(name));
                 let advice = match report.and_then(|report| report.unreachable.first()) {
                     Some(peer) => format!(
-                        "It cannot reach {peer}. Repair that link, or stop it and run `sloop cluster remove {name}`."
+                        "Keep it running until it exits by itself. It cannot reach {peer}, so it hands over through \
+                         other nodes. If that stalls, repair that link."
                     ),
                     None => "Keep it running until it exits by itself.".to_owned(),
                 };

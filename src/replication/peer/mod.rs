@@ -73,6 +73,9 @@ pub enum PeerRequest {
     /// Pull the writes that other nodes hold of the shard's partitions. Answered by [`PeerResponse::Gathered`]. It is
     /// the only request that a node also sends to its own cores.
     Gather(Gather),
+    /// Send a comparison, pull, merge or offer on to this node, to which the sender has no link. Answered by that
+    /// node's response, or by [`Rejection::NoRoute`]. It needs cluster version 6.
+    Relay(NodeId, Box<PeerRequest>),
 }
 
 /// Asks a shard to gather what other nodes held when it first heard of a barrier.
@@ -528,7 +531,7 @@ impl PeerRequest {
             PeerRequest::Forward(_) | PeerRequest::QuorumRead(_) | PeerRequest::Recover(_) => false,
             PeerRequest::Vote(vote) => vote.bytes() < MIN_LARGE_SET_BYTES,
             PeerRequest::Ping(_) | PeerRequest::Confirm(_) => true,
-            PeerRequest::Gather(_) => false,
+            PeerRequest::Gather(_) | PeerRequest::Relay(..) => false,
             PeerRequest::Offer(_) | PeerRequest::Sending(_) | PeerRequest::List(_) => false,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) => false,
             PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } | PeerRequest::Changes(..) => false,
@@ -550,6 +553,7 @@ impl PeerRequest {
             PeerRequest::Forward(request) => request.is_write(),
             PeerRequest::Vote(vote) => vote.is_accept(),
             PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => false,
+            PeerRequest::Relay(..) => false,
         }
     }
 
@@ -574,7 +578,7 @@ impl PeerRequest {
             PeerRequest::Confirm(Confirm { key, .. }) | PeerRequest::QuorumRead(key) => Some(key),
             PeerRequest::Withdraw { key, .. } => Some(key),
             PeerRequest::Forward(request) => request.key(),
-            PeerRequest::Changes(..) | PeerRequest::Gather(_) => None,
+            PeerRequest::Changes(..) | PeerRequest::Gather(_) | PeerRequest::Relay(..) => None,
             PeerRequest::Recover(_) | PeerRequest::Ping(_) | PeerRequest::CountHints { .. } => None,
             PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Gc(_) => None,
         }
@@ -599,6 +603,7 @@ impl PeerRequest {
             PeerRequest::List(list) => list.partition,
             PeerRequest::Changes(partition, _) | PeerRequest::Gather(Gather { partition, .. }) => *partition,
             PeerRequest::Gc(request) => request.partition,
+            PeerRequest::Relay(_, request) => request.partition(ring),
         }
     }
 }
@@ -643,6 +648,8 @@ pub enum Rejection {
     Unconfirmed,
     /// The peer lacks the register that a splice builds on, and needs the whole proposal.
     NoBase,
+    /// The peer got no response to the request that it was to relay, which may still be applied.
+    NoRoute,
     /// The peer is shutting down.
     ShuttingDown,
     /// The request timed out on the peer, which may still apply it.
@@ -684,6 +691,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
         },
         PeerRequest::Fetch(_) | PeerRequest::Compare(_) => 0,
         PeerRequest::Vote(vote) => vote.bytes(),
+        PeerRequest::Relay(_, request) => return peer_request_bytes(request),
         PeerRequest::Sending(_) | PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => 0,
         PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } | PeerRequest::Gather(_) => 0,
     };

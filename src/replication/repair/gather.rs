@@ -5,8 +5,8 @@
 //! for a barrier once a root comparison or a session that started after that has succeeded. This relies on data rather
 //! than on hints: a node deletes its copy of a write only when all replicas have it, wherever its hints have gone.
 //!
-//! A source behind a cut link is gathered through a *relay*: another replica gathers it, and this shard then gathers
-//! that replica. A layout change adds sources and a removal needs them all, so the link would otherwise hold them up.
+//! A source behind a cut link is gathered through a [relay](crate::state::rpc::relay). A layout change adds sources and
+//! a removal needs them all, so the link would otherwise hold them up.
 //!
 //! The work stops when the requests do, and is forgotten when the layouts or the members change.
 
@@ -21,9 +21,8 @@ use sloop_wire::types::{Instant, NodeId};
 
 use super::PeerReplica;
 use super::comparison::{compare_request, local_digests, peer_digests};
-use crate::ids::ClusterVersion;
 use crate::merkle::MerkleTrees;
-use crate::peer::{Gather, Gathered, PeerRequest, PeerResponse, PeerResult, Rejection, TreeLevel};
+use crate::peer::{Gather, Gathered, PeerResponse, PeerResult, Rejection, TreeLevel};
 use crate::ring::View;
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, Requester, RpcPurpose};
@@ -35,9 +34,6 @@ const MAX_BARRIERS: usize = 256;
 
 /// How long a response waits for the work. The next request retries the sources that have failed.
 const WAIT: Duration = CHANGE_POLL_INTERVAL.saturating_mul(2);
-
-/// The bit that is set only in the ids of relayed barriers. They are not relayed again, which might never end.
-const IS_RELAYED: u64 = 1;
 
 /// The gathering of one shard.
 #[derive(Debug, Default)]
@@ -70,17 +66,6 @@ struct Source {
     gathered_root: u64,
     /// Whether it is being compared, is queued or is in a session.
     is_busy: bool,
-    relayed: Option<Relayed>,
-}
-
-/// A relay's report that it has gathered a source.
-#[derive(Clone, Copy, Debug)]
-struct Relayed {
-    relay: NodeId,
-    /// It holds for the barriers up to this number.
-    barrier: u64,
-    /// The number up to which the relay itself must be gathered.
-    reported_at: u64,
 }
 
 #[derive(Debug)]
@@ -114,9 +99,6 @@ impl Gathering {
         let now = state.now.instant;
         self.active_until = now + PEER_REQUEST_TIMEOUT;
         self.compare(state, trees);
-        if includes_replicas && request.barrier & IS_RELAYED == 0 && state.view.version >= ClusterVersion::SIXTH {
-            self.ask_relays(state, (request.barrier, barrier));
-        }
         state.pending_responses.insert(reply_to, PendingResponse::Gather);
         self.waiters.push(Waiter { requester: reply_to.requester, barrier, includes_replicas, until: now + WAIT });
         self.poll(state);
@@ -157,14 +139,11 @@ impl Gathering {
 
     /// Compares the roots of the wanted sources, in one request for each peer core.
     fn compare(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
-        if let Some(newest) = self.sources.values().filter_map(|source| Some(source.relayed?.reported_at)).max() {
-            self.wanted = self.wanted.map(|wanted| wanted.max(newest));
-        }
         let mut due: BTreeMap<PeerCore, Vec<Partition>> = BTreeMap::new();
         for (&(partition, node), source) in &mut self.sources {
             if !source.is_busy
                 && source.gathered < self.wanted[usize::from(source.is_replica)]
-                && state.verdict(partition, node) < Verdict::Silent
+                && is_responsive(state, (partition, node))
                 && let Some(peer) = state.peer_core((partition, node))
             {
                 source.is_busy = true;
@@ -180,57 +159,6 @@ impl Gathering {
             let request = compare_request(&partitions, level, &roots, None);
             state.send(node, partitions[0], request, RpcPurpose::Gather(self.clock));
             self.comparisons.insert(self.clock, (partitions, roots));
-        }
-    }
-
-    /// Returns the sources that this shard can gather for a barrier only through a relay, each with a possible one.
-    fn relays(&self, state: &ShardState, barrier: u64) -> Vec<(PeerReplica, NodeId)> {
-        let view = &*state.view;
-        let mut relays = Vec::new();
-        for (&(partition, node), source) in &self.sources {
-            let is_reachable = |node| state.verdict(partition, node) < Verdict::Silent;
-            let is_cut_off = source.gathered < barrier && !is_reachable(node) && view.is_up(node);
-            if is_cut_off && source.relayed.is_none_or(|relayed| !is_reachable(relayed.relay)) {
-                let replicas = view.layout.replicas(partition).filter(|replica| *replica != view.me);
-                let usable = replicas.filter(|replica| view.has_data(&view.layout, *replica) && is_reachable(*replica));
-                relays.extend(usable.filter(|relay| *relay != node).map(|relay| ((partition, node), relay)));
-            }
-        }
-        relays
-    }
-
-    fn ask_relays(&self, state: &mut ShardState, barrier @ (_, number): (u64, u64)) {
-        let mut cores = BTreeMap::new();
-        for ((partition, _), relay) in self.relays(state, number) {
-            cores.extend(state.peer_core((partition, relay)).map(|core| (core, partition)));
-        }
-        for ((relay, core), partition) in cores {
-            let topology = state.view.topology_digest(relay);
-            let gather = Gather { partition, barrier: relayed_id(state, barrier), topology, includes_replicas: true };
-            state.send(relay, partition, PeerRequest::Gather(gather), RpcPurpose::Relay(core, gather));
-        }
-    }
-
-    /// Handles the response of a relay's core. The next request gathers the relay again if it has a source's writes.
-    pub(super) fn on_relayed(
-        &mut self,
-        state: &ShardState,
-        (core, request): (PeerCore, Gather),
-        response: &PeerResult,
-    ) {
-        let Some(&(_, barrier)) = self.barriers.iter().find(|it| relayed_id(state, **it) == request.barrier) else {
-            return;
-        };
-        let Ok(PeerResponse::Gathered(report)) = response else { return };
-        self.clock += 1;
-        for (source @ (partition, _), relay) in self.relays(state, barrier) {
-            if state.peer_core((partition, relay)) == Some(core)
-                && request.topology == state.view.topology_digest(relay)
-                && report.includes(&state.view, source)
-                && let Some(source) = self.sources.get_mut(&source)
-            {
-                source.relayed = Some(Relayed { relay, barrier, reported_at: self.clock });
-            }
         }
     }
 
@@ -269,12 +197,7 @@ impl Gathering {
     }
 
     /// Ends the work on a source, which is now `gathered` for the barriers up to this number, or has failed.
-    pub(super) fn finish(&mut self, source @ (partition, node): PeerReplica, gathered: Option<u64>) {
-        for (_, other) in self.sources.range_mut((partition, NodeId(0))..=(partition, NodeId(u64::MAX))) {
-            if let Some(relayed) = other.relayed.take_if(|it| it.relay == node && gathered >= Some(it.reported_at)) {
-                other.gathered = other.gathered.max(relayed.barrier);
-            }
-        }
+    pub(super) fn finish(&mut self, source: PeerReplica, gathered: Option<u64>) {
         if let Some(source) = self.sources.get_mut(&source) {
             source.is_busy = false;
             if let Some(gathered) = gathered {
@@ -309,12 +232,9 @@ impl Gathering {
     }
 }
 
-/// Returns the id under which relays are asked for the barrier with this id and number. They hear of it only after this
-/// shard has numbered the barrier, so their work also serves the barriers with lower numbers.
-fn relayed_id(state: &ShardState, (id, number): (u64, u64)) -> u64 {
-    let boot = state.view.member(state.view.me).map_or(0, |me| me.boot_id);
-    let parts = [id, number, state.view.me.0, state.core.0.into(), boot];
-    seahash::hash(parts.map(u64::to_le_bytes).as_flattened()) | IS_RELAYED
+/// Returns whether a source is likely to respond, directly or through a relay. A paused node would tie up the sessions.
+pub(super) fn is_responsive(state: &ShardState, (partition, node): PeerReplica) -> bool {
+    state.verdict(partition, node) < Verdict::Silent || state.relay_for(node).is_some()
 }
 
 fn can_gather(state: &ShardState) -> bool {
@@ -388,19 +308,6 @@ mod tests {
             assert_eq!(run_session(&mut gathering, succeeds), session);
         }
         assert_eq!(gathering.sources[&(Partition(0), NODE)].gathered, gathering.clock);
-    }
-
-    #[test]
-    fn relayed_source_is_gathered_only_by_work_on_the_relay_after_its_report() {
-        let mut gathering = Gathering::default();
-        let source = (Partition(0), NodeId(2));
-        let relayed = Some(Relayed { relay: NODE, barrier: 3, reported_at: 5 });
-        gathering.sources.insert(source, Source { relayed, ..Source::default() });
-        for (node, work, gathered) in [(NODE, Some(4), 0), (NODE, None, 0), (NodeId(3), Some(6), 0), (NODE, Some(6), 3)]
-        {
-            gathering.finish((Partition(0), node), work);
-            assert_eq!(gathering.sources[&source].gathered, gathered);
-        }
     }
 
     #[test]

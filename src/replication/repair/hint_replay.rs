@@ -28,7 +28,9 @@ fn deliver_to(state: &mut ShardState, target: NodeId) {
     // A hint for a former replica must be redirected to the current ones, which are unknown before the first view.
     let has_view = state.view.epoch > 0;
     let is_allowed = state.throttle.allows(state.now.instant, BackgroundWork::Hints);
-    let is_unreachable = is_member && state.node_verdict(target) >= Verdict::Unreachable;
+    let is_unreachable = is_member
+        && state.node_verdict(target) >= Verdict::Unreachable
+        && !(state.is_leaving() && state.relay_for(target).is_some());
     if state.wal_failed || !has_view || !is_allowed || is_unreachable {
         return;
     }

@@ -34,7 +34,6 @@ use gather::Gathering;
 pub use priority::OLDEST_ONE_IN;
 use session::Session;
 pub(crate) use session::SessionInput;
-use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 pub use status::{OutOfSync, RepairState};
@@ -43,7 +42,7 @@ use streaming::transfer::{Transfers, gathers_on_full_disk};
 
 use super::io::Effect;
 use super::merkle::MerkleTrees;
-use super::peer::{Gather, PeerResult, Rejection, RpcError};
+use super::peer::{PeerResult, Rejection, RpcError};
 use super::state::ShardState;
 pub use super::state::config::RepairOrder;
 use super::state::config::ShardConfig;
@@ -184,14 +183,6 @@ impl Repair {
         self.gathering.on_compared(id, from, response);
         self.gathering.poll(state);
         self.has_free_slot |= self.gathering.needs_session();
-    }
-
-    /// Handles the response of a relay. A session that is running may have started before the relay had the writes.
-    pub(crate) fn on_relayed(&mut self, state: &ShardState, poll: (PeerCore, Gather), response: &PeerResult) {
-        let is_idle = |partition| self.sessions.values().all(|session| session.partition != partition);
-        self.transfers.on_relayed(state, poll, response, is_idle);
-        self.gathering.on_relayed(state, poll, response);
-        self.has_free_slot = true;
     }
 
     fn resume_sessions(&mut self, state: &mut ShardState) {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
 
+use super::gather::is_responsive;
 use super::session::Session;
 use super::{PeerReplica, Repair};
 use crate::io::event::SessionKind;
@@ -28,6 +29,8 @@ struct Slots {
     /// The peer cores that get no further regular slot.
     repairing: BTreeSet<PeerCore>,
     extra_sessions: usize,
+    /// Whether the session may start although it needs a [relay](crate::state::rpc::relay).
+    may_use_relay: bool,
 }
 
 impl Slots {
@@ -70,10 +73,7 @@ impl Repair {
             return None;
         }
         let slots = self.free_slots(state, kind)?;
-        // A paused node would tie up the slots.
-        let is_ready = |source @ (partition, node): PeerReplica| {
-            state.verdict(partition, node) < Verdict::Silent && self.can_start(state, &slots, source)
-        };
+        let is_ready = |source| is_responsive(state, source) && self.can_start(state, &slots, source);
         let source @ (partition, node) = self.gathering.queued().find(|source| is_ready(*source))?;
         let mut session = Session::new(id, kind, partition, vec![node]);
         session.is_extra = !slots.has_regular;
@@ -169,6 +169,12 @@ impl Repair {
             has_regular,
             repairing: BTreeSet::new(),
             extra_sessions,
+            may_use_relay: match kind {
+                SessionKind::Transfer => self.transfers.may_use_relay(),
+                SessionKind::Gather => true,
+                SessionKind::Cleanup => state.is_leaving(),
+                SessionKind::Repair => false,
+            },
         };
         if kind == SessionKind::Repair {
             slots.repairing.extend(regular().flat_map(|session| peer_cores(state, session)));
@@ -189,7 +195,8 @@ impl Repair {
     /// Whether this replica can take part in a session. A partition is in one session at a time, since two would send
     /// the same keys. So is a peer core while it is overloaded.
     fn is_available(&self, state: &ShardState, slots: &Slots, (partition, node): PeerReplica) -> bool {
-        let is_unreachable = state.verdict(partition, node) >= Verdict::Unreachable;
+        let is_unreachable = state.verdict(partition, node) >= Verdict::Unreachable
+            && !(slots.may_use_relay && state.relay_for(node).is_some());
         if is_unreachable || slots.partitions.contains(&partition) || state.missing.is_suspended(partition) {
             return false;
         }

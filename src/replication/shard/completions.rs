@@ -29,6 +29,7 @@ impl Shard {
                 coordinator.on_gateway_response(state, requester, to, &others, &response)
             }
             RpcPurpose::PassedOn(ticket) => state.on_passed_on(ticket, to, response),
+            RpcPurpose::Relayed(requester) => state.on_relayed(requester, response),
             RpcPurpose::Propose(requester, attempt) => router.on_response(state, requester, attempt, response),
             RpcPurpose::QuorumRead(requester) => reader.on_response(state, router, requester, to, response),
             RpcPurpose::Vote(key, round, is_accept) => {
@@ -48,7 +49,6 @@ impl Shard {
                 repair.transfers.on_checked(state.now.instant, layout, (partition, to), response)
             }
             RpcPurpose::Gather(id) => repair.on_gather_compared(state, id, to, response),
-            RpcPurpose::Relay(core, request) => repair.on_relayed(state, ((to, core), request), &response),
             RpcPurpose::CopyCheck(layout) => copy_check::on_response(state, layout, (partition, to), response),
             RpcPurpose::Recover(jobs) => self.recovery.on_compared(state, &jobs, to, &response),
             RpcPurpose::Copy(id) => {

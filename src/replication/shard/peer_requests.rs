@@ -91,6 +91,7 @@ impl Shard {
             PeerRequest::CountHints { partition, target } => {
                 state.respond(reply_to.requester, state.count_hints(partition, target));
             }
+            PeerRequest::Relay(node, request) => state.relay(reply_to, sender, node, *request),
             PeerRequest::Ping(_) => state.respond(reply_to.requester, PeerResponse::Ack),
             PeerRequest::Fetch(fetch) => replica::on_fetch(state, store, reply_to, fetch),
             PeerRequest::Merge(merge) => replica::on_merge(state, store, reply_to, merge),

@@ -12,7 +12,7 @@ use crate::hints::HintDelivery;
 use crate::ids::{LoadId, PeerRequestId, RequestId, TicketId};
 use crate::io::arrival::Arrival;
 use crate::limits::FORWARD_DEADLINE_MARGIN;
-use crate::peer::{Gather, Pull, Traffic};
+use crate::peer::{Pull, Traffic};
 
 /// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -126,6 +126,8 @@ pub(crate) enum RpcPurpose {
     ToGateway(Requester, Box<[NodeId]>),
     /// A copy of the peer's write with this ticket, for which this node is the gateway.
     PassedOn(TicketId),
+    /// A request of this peer, for which this node is the relay.
+    Relayed(Requester),
     /// The given attempt of a request for a linearizable key, which the receiver is to propose.
     Propose(Requester, u32),
     /// A confirmation for a quorum read, or the whole read if it is delegated.
@@ -152,8 +154,6 @@ pub(crate) enum RpcPurpose {
     Compare(ComparisonId),
     /// A comparison before a transfer, which finds the gained partitions that are already in sync.
     TransferCheck(LayoutId),
-    /// A poll of this core, which gathers a source of a layout change that this node cannot reach.
-    Relay(CoreId, Gather),
     /// The comparison with this number, which finds the copies that have nothing to gather.
     Gather(u64),
     /// A scan that shows whether a replica of this layout can read its copy of a partition.

@@ -47,6 +47,7 @@ use self::rpc::gateway::PassedWrites;
 use self::rpc::network_time::NetworkWaits;
 use self::rpc::offers::Offers;
 use self::rpc::pings::Pings;
+use self::rpc::relay::RelayFailures;
 use self::store_reads::StoreReads;
 use self::sweeps::Sweeps;
 use self::wal_delay::WalDelay;
@@ -134,6 +135,7 @@ pub(crate) struct ShardState {
     pub(crate) offers: Offers,
     pings: Pings,
     passed_writes: PassedWrites,
+    relay_failures: RelayFailures,
     pub(crate) store_reads: StoreReads,
     pub(crate) pending_responses: RequestTable<PendingResponse>,
     /// Admitted writes that the shard has yet to put into its write stall.
@@ -222,6 +224,7 @@ impl ShardState {
             offers: Offers::default(),
             pings: Pings::default(),
             passed_writes: PassedWrites::default(),
+            relay_failures: RelayFailures::default(),
             store_reads: StoreReads::new(seed),
             pending_responses: RequestTable::new(seed),
             stalled_writes: VecDeque::new(),
@@ -418,12 +421,12 @@ impl ShardState {
         Some(lsn)
     }
 
-    /// Returns the id of a barrier of which no shard has heard yet. It is even, since odd ids are those of relays.
+    /// Returns the id of a barrier of which no shard has heard yet.
     pub(crate) fn new_barrier_id(&mut self) -> u64 {
         self.barriers += 1;
         let boot = self.view.member(self.view.me).map_or(0, |me| me.boot_id);
         let parts = [boot, self.core.0.into(), self.now.instant.0, self.barriers];
-        seahash::hash(parts.map(u64::to_le_bytes).as_flattened()) << 1
+        seahash::hash(parts.map(u64::to_le_bytes).as_flattened())
     }
 
     /// Returns the send time for a forwarded request. It includes suspends, because a peer takes a clock that has

@@ -148,6 +148,7 @@ points! {
     PeerRequest {
         RequestMerge "merge",
         RequestGateway "merge to pass on",
+        RequestRelay "request to relay",
         RequestOffer "offer",
         RequestSending "sending",
         RequestFetch "fetch",
@@ -285,6 +286,7 @@ impl Coverage {
                 TreeLevel::Leaves => CoveragePoint::RequestLeaves,
             },
             PeerRequest::Pull(_) => CoveragePoint::RequestPull,
+            PeerRequest::Relay(..) => CoveragePoint::RequestRelay,
             PeerRequest::Recover(_) | PeerRequest::CountHints { .. } => CoveragePoint::RequestRecover,
             PeerRequest::Vote(vote) if vote.is_accept() => CoveragePoint::RequestAccept,
             PeerRequest::Vote(_) => CoveragePoint::RequestPrepare,
@@ -316,6 +318,7 @@ impl Coverage {
                 Rejection::Timeout => CoveragePoint::RejectedTooLate,
                 Rejection::NoBase => CoveragePoint::RejectedSplice,
                 Rejection::NotHolder
+                | Rejection::NoRoute
                 | Rejection::Unconfirmed
                 | Rejection::HintsFull
                 | Rejection::Unreadable

@@ -163,6 +163,7 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
         PeerRequest::CountHints { .. } => "count hints".to_owned(),
         PeerRequest::Changes(_, query) => format!("change log from {:?}", query.from),
         PeerRequest::Gather(gather) => format!("gather for barrier {:x}", gather.barrier),
+        PeerRequest::Relay(node, request) => format!("relay to {node}: {}", peer_request(request)),
         PeerRequest::Ping(_) => "ping".to_owned(),
         PeerRequest::Sending(key) => format!("still sending {key}"),
         PeerRequest::Fetch(fetch) => format!("fetch {}", fetch.key),

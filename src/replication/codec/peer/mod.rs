@@ -29,6 +29,7 @@
 //! 0x38  changes   partition u16, prefix, flags u8 (1 from), [position], max_bytes u32
 //! 0x39  gather    partition u16, barrier u64, topology u64, flags u8 (1 from replicas too)
 //! 0x3a  counted   as compare
+//! 0x3b  relay     node u64, kind u8 (merge, offer, pull or a comparison), body of that request
 //!
 //! kind  response  body
 //! 0xa0  stored

@@ -43,6 +43,7 @@ const COUNT_HINTS: u8 = 0x37;
 const CHANGES: u8 = 0x38;
 const GATHER: u8 = 0x39;
 const COUNTED: u8 = 0x3a;
+const RELAY: u8 = 0x3b;
 
 const READS_USE_LAYOUT: u8 = 1;
 const IS_RESTRICTED: u8 = 2;
@@ -131,6 +132,7 @@ fn request_kind(request: &PeerRequest) -> u8 {
         PeerRequest::CountHints { .. } => COUNT_HINTS,
         PeerRequest::Changes(..) => CHANGES,
         PeerRequest::Gather(_) => GATHER,
+        PeerRequest::Relay(..) => RELAY,
         PeerRequest::List(_) => LIST,
         PeerRequest::Gc(_) => GC_REQUEST,
     }
@@ -181,6 +183,11 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
         }
         PeerRequest::Ping(partition) => out.put_u16_le(partition.0),
         PeerRequest::Gather(gather) => put_gather(out, gather),
+        PeerRequest::Relay(node, request) => {
+            out.put_u64_le(node.0);
+            out.put_u8(request_kind(request));
+            put_request_body(out, request);
+        }
         PeerRequest::Changes(partition, query) => {
             out.put_u16_le(partition.0);
             put_log_query(out, query);
@@ -206,7 +213,13 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
         time_upper_bound: if flags & HAS_TIME == 0 { None } else { Some(WallTime(body.u64("time")?)) },
         is_second_hop: flags & IS_SECOND_HOP != 0,
     };
-    let request = match frame.kind {
+    let request = get_request_body(body, frame.kind)?;
+    body.finish()?;
+    Ok(PeerEnvelope { sender, timeout_ms, request })
+}
+
+fn get_request_body(body: &mut Reader, kind: u8) -> Result<PeerRequest> {
+    Ok(match kind {
         MERGE => PeerRequest::Merge(get_merge(body)?),
         OFFER => PeerRequest::Offer(get_merge(body)?),
         SENDING => PeerRequest::Sending(body.key()?),
@@ -245,10 +258,14 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
             let (partition, prefix, after, limit) = get_range(body)?;
             PeerRequest::List(Box::new(List { partition, prefix, after, limit }))
         }
+        RELAY => match (NodeId(body.u64("node")?), body.u8("relayed request kind")?) {
+            (node, kind @ (MERGE | OFFER | PULL | COMPARE | COUNTED | LEAVES)) => {
+                PeerRequest::Relay(node, Box::new(get_request_body(body, kind)?))
+            }
+            (_, kind) => return Err(unknown_tag("relayed request kind", kind)),
+        },
         kind => return Err(unknown_tag("request kind", kind)),
-    };
-    body.finish()?;
-    Ok(PeerEnvelope { sender, timeout_ms, request })
+    })
 }
 
 fn get_before_write(from: &mut Reader) -> Result<Box<BeforeWrite>> {

@@ -230,7 +230,7 @@ fn get_optional_versions(from: &mut Reader) -> Result<Option<Arc<VersionSet>>> {
 }
 
 /// The reason codes of the rejections that carry no data.
-const REJECTION_CODES: [(u8, Rejection); 14] = [
+const REJECTION_CODES: [(u8, Rejection); 15] = [
     (1, Rejection::Overloaded),
     (2, Rejection::DiskFull),
     (3, Rejection::WalFailed),
@@ -245,6 +245,7 @@ const REJECTION_CODES: [(u8, Rejection); 14] = [
     (13, Rejection::Unconfirmed),
     (14, Rejection::Restoring),
     (15, Rejection::NoBase),
+    (16, Rejection::NoRoute),
 ];
 
 fn put_rejection(out: &mut BytesMut, rejection: Rejection) {

@@ -557,9 +557,13 @@ fn repair_request() -> BoxedStrategy<PeerRequest> {
     ];
     let gc =
         (partition(), any::<u32>(), step).prop_map(|(partition, round, step)| GcRequest { partition, round, step });
+    let of_session =
+        prop_oneof![compare.prop_map(PeerRequest::Compare), pull.prop_map(|pull| PeerRequest::Pull(Box::new(pull)))];
     prop_oneof![
-        compare.prop_map(PeerRequest::Compare),
-        pull.prop_map(|pull| PeerRequest::Pull(Box::new(pull))),
+        (of_session, any::<Option<u64>>()).prop_map(|(request, node)| match node {
+            Some(node) => PeerRequest::Relay(NodeId(node), Box::new(request)),
+            None => request,
+        }),
         vec((partition(), register_leaves()), 1..4).prop_map(|partitions| PeerRequest::Recover(partitions.into())),
         gc.prop_map(|gc| PeerRequest::Gc(Box::new(gc))),
     ]
@@ -704,7 +708,7 @@ fn rejection() -> BoxedStrategy<Rejection> {
         any::<u32>().prop_map(Rejection::StaleRound),
         prop_oneof![Just(Rejection::NoData), Just(Rejection::Restoring)],
         Just(Rejection::NotHolder),
-        prop_oneof![Just(Rejection::Unconfirmed), Just(Rejection::NoBase)],
+        prop_oneof![Just(Rejection::Unconfirmed), Just(Rejection::NoBase), Just(Rejection::NoRoute)],
         Just(Rejection::Overloaded),
         Just(Rejection::DiskFull),
         Just(Rejection::DiskHung),

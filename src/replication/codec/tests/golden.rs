@@ -637,6 +637,7 @@ fn peer_requests() -> Vec<Sample> {
         ("compare-leaves", compare(TreeLevel::Leaves)),
         ("pull", pull(None, None, &[], BackgroundWork::Repair)),
         ("pull-range", pull(Some(key("cart:17")), Some(key("cart:18")), &[1, 2], BackgroundWork::Cleanup)),
+        ("relay", PeerRequest::Relay(NodeId(7), Box::new(compare(TreeLevel::Root)))),
         ("recover", PeerRequest::Recover([(Partition(5), registers)].into())),
         ("gc-agree", gc(GcStep::Agree(vec![(key("cart:17"), 0x1234)]))),
         ("gc-drain", gc(GcStep::Drain)),
@@ -706,6 +707,7 @@ fn peer_responses() -> Vec<Sample> {
         ("gc", Ok(PeerResponse::Gc(vec![true]))),
         ("rejected-round", rejected(Rejection::StaleRound(7))),
         ("rejected-no-base", rejected(Rejection::NoBase)),
+        ("rejected-no-route", rejected(Rejection::NoRoute)),
         ("rejected-no-data", rejected(Rejection::NoData)),
         ("rejected-not-holder", rejected(Rejection::NotHolder)),
     ];

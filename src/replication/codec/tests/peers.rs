@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use sloop_wire::types::NodeId;
+
 use super::arbitrary::{envelope, peer_response};
 use super::*;
 use crate::causality::{Version, VersionSet};
@@ -110,6 +112,15 @@ fn unassigned_request_kinds_are_rejected() {
         let error = DecodeError::UnknownTag { what: "request kind", tag: kind.into() };
         assert_eq!(decode_one(raw_frame(kind, &[0; 64]), decode_peer_request), Err(error));
     }
+}
+
+#[test]
+fn relays_are_not_nested() {
+    let relayed = |request| PeerRequest::Relay(NodeId(7), Box::new(request));
+    let request = relayed(relayed(PeerRequest::merge(&key("a"), &Arc::default(), None)));
+    let frame = peer_request_frame(&PeerEnvelope { sender: SenderState::default(), timeout_ms: 1, request });
+    let error = DecodeError::UnknownTag { what: "relayed request kind", tag: 0x3b };
+    assert_eq!(decode_one(frame, decode_peer_request), Err(error));
 }
 
 #[test]

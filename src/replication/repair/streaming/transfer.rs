@@ -6,7 +6,7 @@
 //! it lacked. Progress is not persisted: after a restart, the Merkle trees show what has already arrived.
 //!
 //! The [resync](ChangeStep::Resync) repeats these sessions, and the [last step](ChangeStep::Gather) copies every
-//! partition from all members. In both, a source behind a cut link is copied through a [relay](super::relay).
+//! partition from all members. In both, a source behind a cut link is copied through a [relay](crate::state::rpc::relay).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -17,11 +17,10 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::timeouts::PEER_REQUEST_TIMEOUT;
 use sloop_wire::types::{Instant, NodeId};
 
-use super::relay::{Relays, lacks_relay};
 use crate::io::event::FailureReason;
 use crate::limits::SESSION_BACKOFF;
 use crate::merkle::MerkleTrees;
-use crate::peer::{Gather, PeerResult, Rejection, TreeLevel};
+use crate::peer::{PeerResult, Rejection, TreeLevel};
 use crate::repair::PeerReplica;
 use crate::repair::comparison::{compare_request, local_digests, peer_digests};
 use crate::ring::{ChangeStep, LayoutChange, Standing};
@@ -48,8 +47,6 @@ pub(crate) struct Transfers {
     copied: Vec<Partition>,
     /// Root comparisons in flight, keyed by their first partition and the source node.
     root_checks: BTreeMap<PeerReplica, TransferCheck>,
-    /// `None` in the transfer step, in which Paxos needs a direct link to every source anyway.
-    relays: Option<Relays>,
 }
 
 /// A comparison of all partitions that are to be copied from one peer core.
@@ -61,7 +58,7 @@ struct TransferCheck {
 
 impl Transfers {
     /// Finds the partitions to copy, and their sources.
-    pub(crate) fn on_view(&mut self, state: &mut ShardState) {
+    pub(crate) fn on_view(&mut self, state: &ShardState) {
         let Some(change) = state.view.change.clone().filter(|change| copies(change.step)) else {
             *self = Transfers::default();
             return;
@@ -72,12 +69,9 @@ impl Transfers {
         if self.step == step {
             // Stop waiting for sources that have been removed since.
             self.remaining.retain(|source, _| sources.contains(source));
-            // A relay may have been replaced.
-            self.forget_relayed(|_| true);
             return;
         }
-        let relays = (change.step != ChangeStep::Transfer).then(|| Relays::new(state));
-        *self = Transfers { step, total: sources.len() as u64, relays, ..Transfers::default() };
+        *self = Transfers { step, total: sources.len() as u64, ..Transfers::default() };
         for source in sources {
             // The session waits until the root comparison has completed or timed out.
             self.remaining.insert(source, state.now.instant + PEER_REQUEST_TIMEOUT);
@@ -98,34 +92,6 @@ impl Transfers {
             state.send(node, partitions[0], request, RpcPurpose::TransferCheck(layout));
             self.root_checks.insert((partitions[0], node), TransferCheck { partitions, local_roots });
         }
-        if let Some(relays) = &mut self.relays {
-            relays.poll(state, self.remaining.keys().copied());
-        }
-    }
-
-    /// Schedules a session with a relay for each partition in which it has gathered a source, and that `is_idle`.
-    pub(crate) fn on_relayed(
-        &mut self,
-        state: &ShardState,
-        poll @ ((relay, _), _): (PeerCore, Gather),
-        response: &PeerResult,
-        is_idle: impl Fn(Partition) -> bool,
-    ) {
-        let Some(relays) = &mut self.relays else { return };
-        // Roots from before the relay had the writes must not complete it.
-        let is_compared = !self.root_checks.keys().any(|(_, node)| *node == relay);
-        let sources = self.remaining.keys().copied().filter(|(partition, _)| is_compared && is_idle(*partition));
-        for partition in relays.on_response(state, poll, response, sources) {
-            self.source_roots.remove(&(partition, relay));
-            self.total += u64::from(self.remaining.insert((partition, relay), state.now.instant).is_none());
-        }
-    }
-
-    /// Forgets what has been gathered by the relays that match, and returns those sources.
-    fn forget_relayed(&mut self, matches: impl Fn(PeerReplica) -> bool) -> Vec<PeerReplica> {
-        let Some(relays) = &mut self.relays else { return Vec::new() };
-        let relayed = relays.gathered.extract_if(.., |(partition, _), relay| matches((*partition, *relay)));
-        relayed.map(|(source, _)| source).collect()
     }
 
     /// Completes the transfers whose sources are empty or equal, and schedules sessions for the others, or for all of
@@ -150,10 +116,6 @@ impl Transfers {
     /// Records that a session has copied a partition from one source, and that the data is durable.
     pub(crate) fn on_copied(&mut self, source: PeerReplica) {
         self.remaining.remove(&source);
-        for relayed in self.forget_relayed(|relay| relay == source) {
-            self.remaining.remove(&relayed);
-            self.forget_relayed(|relay| relay == relayed);
-        }
         self.copied.push(source.0);
     }
 
@@ -185,7 +147,6 @@ impl Transfers {
     /// Schedules another attempt after a session has failed. Gathering does without a source that has lost its copy: if
     /// that is a former replica, nothing restores it.
     pub(crate) fn on_failed(&mut self, source: PeerReplica, reason: &FailureReason, now: Instant) {
-        self.forget_relayed(|relay| relay == source);
         if self.is_gathering() && matches!(reason, FailureReason::Rejected(_, Rejection::Restoring)) {
             self.remaining.remove(&source);
         }
@@ -196,6 +157,12 @@ impl Transfers {
     pub(crate) fn abandon(&mut self) {
         self.is_abandoned = true;
         self.remaining.clear();
+    }
+
+    /// Returns whether a source may be copied through a relay. The transfer step waits for the link, which Paxos needs
+    /// anyway, and which requests may need once reads have moved. Until then, the change can be cancelled.
+    pub(crate) fn may_use_relay(&self) -> bool {
+        !matches!(self.step, Some((_, ChangeStep::Transfer)))
     }
 
     fn is_gathering(&self) -> bool {
@@ -214,8 +181,7 @@ impl Transfers {
         if self.step != Some((change.pending.id(), change.step)) {
             return change.step == ChangeStep::Read;
         }
-        // A change that could not finish its last step stays where it can still be cancelled.
-        self.remaining.is_empty() && !(change.step == ChangeStep::Resync && lacks_relay(state))
+        self.remaining.is_empty()
     }
 }
 

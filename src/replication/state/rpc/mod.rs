@@ -7,6 +7,7 @@ pub(crate) mod gateway;
 pub(crate) mod network_time;
 pub(crate) mod offers;
 pub(crate) mod pings;
+pub(crate) mod relay;
 
 use std::time::Duration;
 
@@ -35,6 +36,7 @@ pub(crate) struct Rpcs {
 #[derive(Debug)]
 pub(crate) struct PendingRpc {
     pub(crate) to: NodeId,
+    /// The core that gets the request first: one of `to`, or of a [relay].
     peer: PeerCore,
     pub(crate) partition: Partition,
     sent_at: Instant,
@@ -65,7 +67,6 @@ impl PendingRpc {
                 RpcPurpose::Coordinator(_, RequestRpc::Forward { .. } | RequestRpc::Probe | RequestRpc::Changes)
                     | RpcPurpose::Coordinator(_, RequestRpc::Gather(_))
                     | RpcPurpose::Gather(_)
-                    | RpcPurpose::Relay(..)
                     | RpcPurpose::Propose(..)
                     | RpcPurpose::QuorumRead(_)
                     | RpcPurpose::Ping(_)
@@ -118,6 +119,17 @@ impl Rpcs {
 }
 
 impl RpcPurpose {
+    fn may_use_relay(&self) -> bool {
+        matches!(
+            self,
+            RpcPurpose::Session(..)
+                | RpcPurpose::Push(..)
+                | RpcPurpose::TransferCheck(_)
+                | RpcPurpose::Gather(_)
+                | RpcPurpose::Hint(_)
+        )
+    }
+
     fn traffic(&self) -> Traffic {
         match self {
             RpcPurpose::Coordinator(..) | RpcPurpose::ToGateway(..) | RpcPurpose::PassedOn(_) => Traffic::Request,
@@ -126,8 +138,8 @@ impl RpcPurpose {
             RpcPurpose::Hint(_) => Traffic::Hint,
             RpcPurpose::Session(_, traffic) => *traffic,
             RpcPurpose::Recover(_) | RpcPurpose::CountHints(_) | RpcPurpose::HintPoll(_) => Traffic::Check,
-            RpcPurpose::Gather(_) | RpcPurpose::Relay(..) => Traffic::Check,
-            RpcPurpose::Copy(_) => Traffic::Repair,
+            RpcPurpose::Gather(_) => Traffic::Check,
+            RpcPurpose::Copy(_) | RpcPurpose::Relayed(_) => Traffic::Repair,
             RpcPurpose::Push(..) | RpcPurpose::ReadRepair => Traffic::Repair,
             RpcPurpose::Compare(_) | RpcPurpose::TransferCheck(_) | RpcPurpose::Gc(_) => Traffic::Check,
             RpcPurpose::Announcement | RpcPurpose::CopyCheck(_) | RpcPurpose::LagProbe(_) => Traffic::Check,
@@ -152,8 +164,9 @@ impl ShardState {
     ) {
         self.rpcs.last_id += 1;
         let id = PeerRequestId(self.rpcs.last_id);
+        let first_hop = if purpose.may_use_relay() { self.relay_for(to).unwrap_or(to) } else { to };
         // A node that is not a member has left the cluster, so any core will do for tracking its health.
-        let peer = self.peer_core((partition, to)).unwrap_or((to, self.core));
+        let peer = self.peer_core((partition, first_hop)).unwrap_or((first_hop, self.core));
         let network_time = match &request {
             PeerRequest::Forward(request) => self.forward_network_time(to, partition, request),
             _ => self.network_time(to),
@@ -178,7 +191,8 @@ impl ShardState {
             is_second_hop,
         });
         let timeout = options.timeout.max(PEER_REQUEST_TIMEOUT);
-        let is_offered = traffic != Traffic::Request || options.is_repeat;
+        // A merge that is relayed has been offered by its sender.
+        let is_offered = (traffic != Traffic::Request && options.sender.is_none()) || options.is_repeat;
         let offer = match &mut request {
             PeerRequest::Merge(merge) if is_offered && merge.versions.is_large() => {
                 Some((Offers::of_merge(merge), Traffic::Check))
@@ -190,18 +204,18 @@ impl ShardState {
             _ => None,
         };
         let Some((offer, offer_traffic)) = offer else {
-            return self.transmit((partition, to), id, sender, request, traffic, timeout);
+            return self.transmit((partition, to, first_hop), id, sender, request, traffic, timeout);
         };
         self.offers.withhold(id, Offered { request, sender, traffic, timeout });
-        self.transmit((partition, to), id, sender, offer, offer_traffic, timeout);
+        self.transmit((partition, to, first_hop), id, sender, offer, offer_traffic, timeout);
     }
 
     fn transmit(
         &mut self,
-        (partition, to): (Partition, NodeId),
+        (partition, to, first_hop): (Partition, NodeId, NodeId),
         id: PeerRequestId,
         sender: SenderState,
-        request: PeerRequest,
+        mut request: PeerRequest,
         traffic: Traffic,
         timeout: Duration,
     ) {
@@ -219,7 +233,10 @@ impl ShardState {
             }
             _ => {}
         }
-        self.effects.push(Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline });
+        if first_hop != to {
+            request = PeerRequest::Relay(to, Box::new(request));
+        }
+        self.effects.push(Effect::PeerRequest { to: first_hop, partition, id, sender, request, traffic, deadline });
     }
 
     /// Tells the receivers of large merges that these are still on their way.
@@ -240,6 +257,7 @@ impl ShardState {
     /// Records a new connection to a node. That does not make up for responses that it still owes.
     pub(crate) fn on_connected(&mut self, node: NodeId) {
         self.peers.on_connected(node);
+        self.relay_failures.on_connected(node);
         self.sloppy_writes.on_connected(node);
         self.poll_fallbacks();
         self.needed_voters.retain(|(other, _)| *other != node);
@@ -264,16 +282,22 @@ impl ShardState {
     /// it was an offer and continues with the whole request.
     pub(crate) fn complete_rpc(&mut self, id: PeerRequestId, response: &PeerResult) -> Option<PendingRpc> {
         let request = self.rpcs.pending.remove(&id)?;
+        let (first_hop, _) = request.peer;
+        if first_hop != request.to {
+            self.relay_failures.record(self.now.instant, (request.to, first_hop), response);
+        }
         if let Some(offered) = self.offers.on_response(id).filter(|offered| offered.is_needed_after(response)) {
             let Offered { request: whole, sender, traffic, timeout } = offered;
             // The RPC keeps its id, by which garbage collection may be waiting for it.
-            self.transmit((request.partition, request.to), id, sender, whole, traffic, timeout);
+            self.transmit((request.partition, request.to, first_hop), id, sender, whole, traffic, timeout);
             self.rpcs.pending.insert(id, request);
             return None;
         }
         match response {
             // The cores of this node have no health.
             _ if request.to == self.view.me => {}
+            // The response says nothing about the health of a relay.
+            Ok(_) if first_hop != request.to => {}
             // A core that answers probes may still be late with everything that needs its disk.
             Ok(_) if matches!(request.purpose, RpcPurpose::LagProbe(_) | RpcPurpose::HintPoll(_)) => {}
             Ok(PeerResponse::Rejected(Rejection::Timeout)) => self.peers.on_timeout(request.peer, self.now.instant),
@@ -325,7 +349,7 @@ impl ShardState {
         match response {
             PeerResponse::Rejected(Rejection::LayoutMismatch(layout)) => self.effects.push(Effect::SyncLayout(*layout)),
             PeerResponse::Rejected(Rejection::StaleRound(round))
-                if !matches!(request.purpose, RpcPurpose::Gc(_) | RpcPurpose::PassedOn(_)) =>
+                if !matches!(request.purpose, RpcPurpose::Gc(_) | RpcPurpose::PassedOn(_) | RpcPurpose::Relayed(_)) =>
             {
                 self.fences.on_drained(request.partition, *round);
             }

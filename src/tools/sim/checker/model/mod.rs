@@ -346,7 +346,8 @@ impl Model {
 
     pub(crate) fn access_of(&self, node: NodeIndex, request: &PeerRequest) -> PartitionAccess {
         let partition = request.partition(self.ring);
-        let is_suspended = self.nodes[node].suspended.contains(&partition);
+        let uses_store = !matches!(request, PeerRequest::Relay(..));
+        let is_suspended = uses_store && self.nodes[node].suspended.contains(&partition);
         PartitionAccess { partition, is_read: request.is_read(), is_suspended }
     }
 

@@ -310,8 +310,9 @@ impl Membership {
         let state = &mut self.state;
         let env = &mut Env { now, effects, timers: &mut self.timers };
         state.layouts.promote_staged(&mut state.table);
-        state.layouts.advance(&mut state.table);
+        // The version comes first, or else a view could offer barriers a resync that other members have skipped.
         state.table.advance_version();
+        state.layouts.advance(&mut state.table);
         self.auto_commit.schedule(state, env);
         state.persister.write_if_dirty(&mut state.table, &mut state.layouts, env);
         self.views.publish(state, env);

@@ -95,8 +95,8 @@ impl Coordinator {
             let error = AdmissionError::Corrupt(write.spec.partition).to_server_error(state.core);
             return self.fail_over(state, reply_to, write, error);
         }
-        // A patch logs all fields of its key, which admission control cannot tell from its size.
-        if write.is_patch() && store.is_backlogged() {
+        // The store may have filled up while the write was reading, and even a small patch logs all fields of its key.
+        if state.store_room == 0 {
             self.insert(state, reply_to, ActiveRequest::PendingWrite(Box::new(write)));
             return state.stalled_writes.push_back(reply_to);
         }

@@ -12,7 +12,7 @@ use sloop_wire::types::{Key, NodeId};
 
 use crate::causality::VersionSet;
 use crate::ids::Lsn;
-use crate::io::{Cached, KeyDigest, Scan, ScanMode, ScanResult};
+use crate::io::{KeyDigest, Scan, ScanMode, ScanResult};
 use crate::limits::{DIGESTS_PER_PAGE, MAX_CONCURRENT_SESSIONS, MAX_SESSION_KEYS_IN_FLIGHT};
 use crate::merkle::LeafSet;
 use crate::peer::background_work::BackgroundWork;
@@ -40,7 +40,7 @@ struct RegisterCopy {
     /// What to report once the merges are durable.
     result: Option<Progress>,
     to_merge: VecDeque<(Key, Arc<VersionSet>)>,
-    /// Number of keys that are being loaded for their merge.
+    /// Number of keys whose merge is waiting for their load, or for room in the store.
     loading: usize,
     lsn: Lsn,
 }
@@ -71,6 +71,10 @@ impl Copies {
 
     pub(super) fn clear(&mut self) {
         self.all.clear();
+    }
+
+    pub(crate) fn contains(&self, id: CopyId) -> bool {
+        self.all.contains_key(&id)
     }
 
     /// Returns the running copies of a partition, which may hold its versions in memory.
@@ -147,12 +151,8 @@ impl RegisterCopy {
         while self.loading < state.throttle.concurrency(WORK, MAX_SESSION_KEYS_IN_FLIGHT)
             && let Some((key, versions)) = self.to_merge.pop_front()
         {
-            if let Some(Cached::Hit(newest)) = state.busy_versions(&key) {
-                self.lsn = self.lsn.max(state.merge(&key, &versions, newest).1);
-            } else {
-                self.loading += 1;
-                state.enqueue(&key, KeyTask::Copied(id, versions));
-            }
+            self.loading += 1;
+            state.pulled_keys.push_back((key, KeyTask::Copied(id, versions)));
         }
         if self.is_reading || self.loading > 0 || !state.is_durable(self.lsn) {
             return None;

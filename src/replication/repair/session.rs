@@ -27,7 +27,7 @@ use crate::causality::VersionSet;
 use crate::ids::Lsn;
 use crate::io::event::{FailureReason, SessionKind};
 use crate::io::scan::storage_position;
-use crate::io::{Cached, KeyDigest, LoadMode, Scan, ScanMode, ScanPage, ScanResult, Unreadable};
+use crate::io::{KeyDigest, LoadMode, Scan, ScanMode, ScanPage, ScanResult, Unreadable};
 use crate::limits::{DIGESTS_PER_PAGE, MAX_SESSION_KEYS_IN_FLIGHT, MIN_LARGE_SET_BYTES, PAGE_BYTES};
 use crate::merkle::{LeafIndex, LeafSet, MerkleTrees, key_digest};
 use crate::peer::background_work::BackgroundWork;
@@ -300,7 +300,8 @@ impl Session {
         let max_in_flight = state.throttle.concurrency(self.work(state), MAX_SESSION_KEYS_IN_FLIGHT);
         while self.exchange.in_flight < max_in_flight {
             if let Some((key, pulled)) = self.exchange.to_merge.pop_front() {
-                self.merge(state, &key, pulled);
+                self.exchange.in_flight += 1;
+                state.pulled_keys.push_back((key, KeyTask::Pulled(self.id, pulled)));
                 continue;
             }
             self.exchange.is_paused =
@@ -440,16 +441,6 @@ impl Session {
         }
     }
 
-    fn merge(&mut self, state: &mut ShardState, key: &Key, pulled: Arc<VersionSet>) {
-        self.exchange.in_flight += 1;
-        if let Some(Cached::Hit(current)) = state.busy_versions(key) {
-            let (merged, lsn) = state.merge(key, &pulled, current);
-            self.on_merged(key, &pulled, &merged, lsn);
-        } else {
-            state.enqueue(key, KeyTask::Pulled(self.id, pulled));
-        }
-    }
-
     fn on_merged(&mut self, key: &Key, pulled: &VersionSet, merged: &KeyVersions, lsn: Lsn) {
         self.exchange.in_flight -= 1;
         self.last_lsn = self.last_lsn.max(lsn);
@@ -525,7 +516,7 @@ mod tests {
         session.start_exchange(0);
         session.exchange.to_merge.extend((0..100).map(|i| (Key::new(i.to_string()).unwrap(), Arc::default())));
         session.handle(&mut state, SessionInput::Resume).unwrap();
-        state.store_reads.loads_in_flight()
+        state.pulled_keys.len()
     }
 
     #[test]

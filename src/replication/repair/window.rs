@@ -93,7 +93,9 @@ impl Window {
             previous = Some((leaf, entry.key));
             let bytes = (entry.key.len() + versions.bytes()) as u64;
             split.bytes += bytes;
-            if state.is_unchanged(&key)
+            // A merge can wait for room in the store, which an ingestion cannot.
+            if state.store_room > 0
+                && state.is_unchanged(&key)
                 && self.digest_of(ring, &key).is_none()
                 && let Some(replaced) = state.prepare_ingest(&key, &versions)
             {

@@ -6,14 +6,14 @@ use super::Shard;
 use crate::causality::VersionSet;
 use crate::changes::LogPage;
 use crate::ids::{ClusterVersion, LoadId, Lsn, ScanId};
-use crate::io::{LoadResult, ScanResult, Unreadable};
+use crate::io::{Cached, LoadResult, ScanResult, Unreadable};
 use crate::limits::MAX_RESUMED_BYTES;
 use crate::paxos::{Paxos, acceptor};
 use crate::peer::{PeerResponse, PeerResult, Rejection};
 use crate::repair::{SessionInput, copy_check, hint_replay, serve};
 use crate::replica;
 use crate::ring::Resource;
-use crate::state::continuations::{KeyTask, LoadPurpose, LogReader, ReplyTo, RequestRpc, RpcPurpose, ScanPurpose};
+use crate::state::continuations::{KeyTask, LoadPurpose, LogReader, RequestRpc, RpcPurpose, ScanPurpose};
 use crate::state::key_queues::KeyVersions;
 use crate::state::pending_responses::PendingResponse;
 use crate::state::rpc::PendingRpc;
@@ -105,16 +105,12 @@ impl Shard {
                 return;
             }
         };
-        // Admission control has not seen how much these writes log together, and the store may have filled up during
+        // Admission control has not seen how much these tasks log together, and the store may have filled up during
         // the load. The rest wait until it has room.
         let mut budget = MAX_RESUMED_BYTES;
         while let Some(task) = tasks.pop_front() {
-            if (budget == 0 || self.state.store_room == 0)
-                && let Some(reply_to) = self.waiting_write(&task)
-            {
-                self.state.stalled_writes.push_back(reply_to);
-                continue;
-            }
+            let has_room = budget > 0 && self.state.store_room > 0;
+            let Some(task) = (if has_room { Some(task) } else { self.postpone(key, task) }) else { continue };
             if newest.as_deref().is_some_and(|newest| newest.is_head() && self.needs_values(&task, newest)) {
                 tasks.push_front(task);
                 return self.state.load_values(load, key.clone(), tasks);
@@ -127,13 +123,45 @@ impl Shard {
         }
     }
 
-    /// Returns where the reply goes, if the task is a client's write, a merge or an accept that has not timed out.
-    fn waiting_write(&mut self, task: &KeyTask) -> Option<ReplyTo> {
-        match *task {
+    /// Lets a task that may log values wait for room in the store, or drops it if it is a read repair. Returns any other.
+    fn postpone(&mut self, key: &Key, task: KeyTask) -> Option<KeyTask> {
+        let state = &mut self.state;
+        let reply_to = match task {
             KeyTask::Write(requester) => self.coordinator.reply_to(requester),
-            KeyTask::Serve(requester) => replica::waiting_merge(&mut self.state, requester),
-            KeyTask::Vote(requester) => acceptor::waiting_accept(&mut self.state, requester),
-            _ => None,
+            KeyTask::Serve(requester) => replica::waiting_merge(state, requester),
+            KeyTask::Vote(requester) => acceptor::waiting_accept(state, requester),
+            KeyTask::Pulled(..) | KeyTask::Copied(..) => {
+                state.pulled_keys.push_back((key.clone(), task));
+                return None;
+            }
+            KeyTask::Merge(_) => return None,
+            KeyTask::Propose(_) | KeyTask::DropValues => None,
+        };
+        let Some(reply_to) = reply_to else { return Some(task) };
+        state.stalled_writes.push_back(reply_to);
+        None
+    }
+
+    /// Starts to merge the pulled keys, as far as the store has room.
+    pub(super) fn merge_pulled_keys(&mut self) {
+        while self.state.store_room > 0
+            && let Some((key, task)) = self.state.pulled_keys.pop_front()
+        {
+            // Garbage collection waits for a pulled key only through its session or copy, so it must not outlive that.
+            let is_awaited = match task {
+                KeyTask::Pulled(id, _) => self.repair.sessions.contains_key(&id),
+                KeyTask::Copied(id, _) => self.recovery.copies.contains(id),
+                _ => unreachable!("only sessions and copies pull keys"),
+            };
+            if !is_awaited {
+                continue;
+            }
+            if let Some(Cached::Hit(newest)) = self.state.busy_versions(&key) {
+                self.run_task(&key, task, newest);
+                self.recovery.run_copies(&mut self.state);
+            } else {
+                self.state.enqueue(&key, task);
+            }
         }
     }
 

@@ -98,6 +98,9 @@ impl Shard {
         std::mem::swap(&mut self.state.effects, effects);
         let mut counted = self.state.effects.len();
         self.dispatch(input, store);
+        if !self.state.pulled_keys.is_empty() {
+            self.merge_pulled_keys();
+        }
         if self.repair.has_free_slot {
             self.repair.start_sessions(&mut self.state, store.merkle_trees());
             self.report_progress();

@@ -231,7 +231,7 @@ impl ShardState {
     /// Merges versions for which no request is waiting. If the store rejects writes, values are left to
     /// anti-entropy, or else gets would fill the queue of a disk that is stuck.
     pub(crate) fn merge_in_background(&mut self, key: Key, versions: Arc<VersionSet>) {
-        if self.throttle.is_store_full && versions.with_values().next().is_some() {
+        if self.store_room == 0 || (self.throttle.is_store_full && versions.with_values().next().is_some()) {
             return;
         }
         if let Some(Cached::Hit(newest)) = self.busy_versions(&key) {
@@ -490,6 +490,7 @@ impl ShardState {
             self.keys.unsynced_deletions.push_back((lsn, queued));
         }
         self.lag.on_transfer(ingest.run.bytes());
+        self.store_room = self.store_room.saturating_sub(ingest.run.bytes() as u64);
         self.stats.ingested_keys += ingest.run.entries().len() as u64;
         self.keys.unsynced_runs.push_back((lsn, Arc::clone(&ingest.run)));
         self.effects.push(Effect::Append(Append { lsn, key, mutation: Mutation::Ingest(Arc::new(ingest)) }));

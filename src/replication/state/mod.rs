@@ -34,7 +34,7 @@ use sloop_wire::types::{ActorId, CoreId, Key, NodeId, Now, WallTime};
 
 use self::actor::Actor;
 use self::config::ShardConfig;
-use self::continuations::{ReplyTo, Requester, SubrequestId};
+use self::continuations::{KeyTask, ReplyTo, Requester, SubrequestId};
 use self::fences::Fences;
 use self::hint_wait::HintWait;
 use self::key_queues::KeyQueues;
@@ -140,6 +140,8 @@ pub(crate) struct ShardState {
     pub(crate) pending_responses: RequestTable<PendingResponse>,
     /// Admitted writes that the shard has yet to put into its write stall.
     pub(crate) stalled_writes: VecDeque<ReplyTo>,
+    /// The keys that repair sessions and copies have pulled. The shard merges them as far as the store has room.
+    pub(crate) pulled_keys: VecDeque<(Key, KeyTask)>,
     /// The store's room in bytes, less what the current input has appended, which the store has yet to see.
     pub(crate) store_room: u64,
     /// Number of requests in the tables of the coordinator and of Paxos.
@@ -228,6 +230,7 @@ impl ShardState {
             store_reads: StoreReads::new(seed),
             pending_responses: RequestTable::new(seed),
             stalled_writes: VecDeque::new(),
+            pulled_keys: VecDeque::new(),
             store_room: u64::MAX,
             coordinated_requests: 0,
             pending_write_bytes: 0,
@@ -251,6 +254,7 @@ impl ShardState {
         self.keys.len()
             + requests
             + self.passed_writes.len()
+            + self.pulled_keys.len()
             + reads
             + self.fences.hidden_count()
             + self.pending_write_bytes

@@ -3,8 +3,10 @@
 It checks that a read after an acknowledged write sees that write, that no node returns to the old layout if any node
 reads from the new one, and that the change always ends. Each weaker rule in MUTANTS must break one of these.
 
+In place of the write, a scenario may have a barrier, which brings a write from a fallback to the replicas.
+
 Gossip may be arbitrarily late: a node can act on any vote that was ever cast, and learns of each removal at any time.
-A removed node keeps running. Left out: fallbacks, rival layouts, and the data of removed nodes.
+A removed node keeps running. Left out: other uses of fallbacks, rival layouts, and the data of removed nodes.
 """
 
 import sys
@@ -12,8 +14,8 @@ from collections import deque
 from typing import NamedTuple
 
 # The last step that a node has completed. It reads from the new layout in READ and SWITCHED.
-IDLE, WRITE, TRANSFER, READY, READ, SWITCHED, RESTORED = range(7)
-STEP_NAMES = ["idle", "write", "transfer", "ready", "read", "switched", "restored"]
+IDLE, WRITE, TRANSFER, CONFIRM, RESYNC, READY, READ, SWITCHED, RESTORED = range(9)
+STEP_NAMES = ["idle", "write", "transfer", "confirm", "resync", "ready", "read", "switched", "restored"]
 
 
 class Scenario(NamedTuple):
@@ -22,6 +24,7 @@ class Scenario(NamedTuple):
     w: int = 2
     r: int = 2
     removable: str = ""
+    has_barrier: bool = False
     mutant: str = ""
 
 
@@ -31,7 +34,7 @@ class State(NamedTuple):
     removals: frozenset = frozenset()
     # Pairs of a node and the voters that it knew of when it voted to cancel.
     votes: frozenset = frozenset()
-    # Pairs of a new replica and a source.
+    # Pairs of a new replica and a source that it has copied in its current step.
     copied: frozenset = frozenset()
     stored: frozenset = frozenset()
     coordinator: str = ""
@@ -60,7 +63,7 @@ def write_moves(s, state, steps):
             yield f"{node} starts the write", state._replace(coordinator=node)
     elif not state.is_acknowledged:
         step = steps[state.coordinator]
-        layouts = write_layouts(s, step)
+        layouts = [s.old] if s.has_barrier and step < CONFIRM else write_layouts(s, step)
         for node in sorted(set().union(*layouts) - state.stored):
             if layout_number(steps[node]) <= layout_number(step):
                 yield f"{node} stores it", state._replace(stored=state.stored | {node})
@@ -83,19 +86,24 @@ def change_moves(s, state, steps, node):
         return any(voter == other for voter, _ in state.votes)
 
     def enter(new):
-        return f"{node}: {STEP_NAMES[new]}", state._replace(steps=tuple({**steps, node: new}.values()))
+        copied = frozenset(pair for pair in state.copied if pair[0] != node)
+        return f"{node}: {STEP_NAMES[new]}", state._replace(steps=tuple({**steps, node: new}.values()), copied=copied)
 
     if step == IDLE:
         yield enter(WRITE)
-    if step == WRITE and all_completed(WRITE):
-        sources = [] if node in s.old or s.removable else s.old[:1] if s.mutant == "one source" else s.old
+    is_confirmed = all_completed(CONFIRM) or s.mutant == "a resync without confirmation"
+    if (step == WRITE and all_completed(WRITE)) or (step == CONFIRM and is_confirmed):
+        copies = node not in s.old and not s.removable and (step == WRITE or s.mutant != "no resync")
+        sources = [] if not copies else s.old[:1] if s.mutant == "one source" else s.old
         missing = [source for source in sources if (node, source) not in state.copied]
         for source in missing:
             stored = state.stored | {node} if source in state.stored else state.stored
             yield f"{node} copies {source}", state._replace(copied=state.copied | {(node, source)}, stored=stored)
         if not missing:
-            yield enter(TRANSFER)
+            yield enter(step + 1)
     if step == TRANSFER and all_completed(TRANSFER):
+        yield enter(CONFIRM)
+    if step == RESYNC and all_completed(RESYNC):
         witnesses = participants if s.mutant == "a joining node overrules votes" else voters
         is_overruled = any(has_completed(other, READY) for other in witnesses) and s.mutant != "votes are final"
         if not has_voted(node) or is_overruled:
@@ -105,7 +113,7 @@ def change_moves(s, state, steps, node):
     if step == READ and all_completed(READ):
         yield enter(SWITCHED)
 
-    if step in (WRITE, TRANSFER) and node in voters and (node, voters) not in state.votes:
+    if WRITE <= step < READY and node in voters and (node, voters) not in state.votes:
         yield f"{node} votes to cancel", state._replace(votes=state.votes | {(node, voters)})
     if s.mutant == "one vote is enough":
         is_decided = step < READY and has_voted(node)
@@ -160,10 +168,13 @@ def search(s):
 
 MOVE = Scenario("ABC", "BCD")
 REMOVE = Scenario("ABC", "ABC", removable="AB")
-SCENARIOS = [MOVE, MOVE._replace(w=1, r=3), MOVE._replace(w=3, r=1), MOVE._replace(removable="AD"), REMOVE]
+BARRIER = MOVE._replace(has_barrier=True)
+SCENARIOS = [MOVE, MOVE._replace(w=1, r=3), MOVE._replace(w=3, r=1), BARRIER, MOVE._replace(removable="AD"), REMOVE]
 MUTANTS = {
     "one quorum for both layouts": MOVE,
     "one source": MOVE._replace(new="ABD"),
+    "no resync": BARRIER,
+    "a resync without confirmation": BARRIER,
     "no barrier before reads": MOVE,
     "a later layout counts as progress": MOVE,
     "votes are final": MOVE,

@@ -45,8 +45,8 @@ impl Shard {
             RpcPurpose::Hint(hint) => hint_replay::on_response(state, &hint, &response),
             RpcPurpose::ReadRepair | RpcPurpose::Announcement | RpcPurpose::Withdrawal => {}
             RpcPurpose::Compare(id) => repair.anti_entropy.on_compared(state, id, response),
-            RpcPurpose::TransferCheck(layout) => {
-                repair.transfers.on_checked(state.now.instant, layout, (partition, to), response)
+            RpcPurpose::TransferCheck(step) => {
+                repair.transfers.on_checked(state.now.instant, step, (partition, to), response)
             }
             RpcPurpose::Gather(id) => repair.on_gather_compared(state, id, to, response),
             RpcPurpose::CopyCheck(layout) => copy_check::on_response(state, layout, (partition, to), response),
@@ -123,7 +123,7 @@ impl Shard {
         }
     }
 
-    /// Lets a task that may log values wait for room in the store, or drops it if it is a read repair. Returns any other.
+    /// Makes a task wait for room in the store, or drops it if it is a read repair. Returns a task that runs anyway.
     fn postpone(&mut self, key: &Key, task: KeyTask) -> Option<KeyTask> {
         let state = &mut self.state;
         let reply_to = match task {

@@ -13,6 +13,7 @@ use crate::ids::{LoadId, PeerRequestId, RequestId, TicketId};
 use crate::io::arrival::Arrival;
 use crate::limits::FORWARD_DEADLINE_MARGIN;
 use crate::peer::{Pull, Traffic};
+use crate::ring::ChangeStep;
 
 /// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -152,8 +153,8 @@ pub(crate) enum RpcPurpose {
     HintPoll(PeerCore),
     /// An anti-entropy comparison.
     Compare(ComparisonId),
-    /// A comparison before a transfer, which finds the gained partitions that are already in sync.
-    TransferCheck(LayoutId),
+    /// A comparison at the start of this step of a layout change, which finds the partitions that are already in sync.
+    TransferCheck((LayoutId, ChangeStep)),
     /// The comparison with this number, which finds the copies that have nothing to gather.
     Gather(u64),
     /// A scan that shows whether a replica of this layout can read its copy of a partition.

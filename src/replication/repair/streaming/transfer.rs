@@ -6,7 +6,7 @@
 //! it lacked. Progress is not persisted: after a restart, the Merkle trees show what has already arrived.
 //!
 //! The [resync](ChangeStep::Resync) repeats these sessions, and the [last step](ChangeStep::Gather) copies every
-//! partition from all members. In both, a source behind a cut link is copied through a [relay](crate::state::rpc::relay).
+//! partition from all members. Both use a [relay](crate::state::rpc::relay) for a source behind a cut link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -84,20 +84,27 @@ impl Transfers {
     /// Compares the roots with each source core in one request. Partitions that are empty, or were copied before a
     /// restart, then need no session.
     pub(crate) fn on_tick(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
-        let Some((layout, _)) = self.step else { return };
+        let Some(step) = self.step else { return };
         for ((node, _), partitions) in std::mem::take(&mut self.awaiting_root_check) {
             let partitions: Arc<[Partition]> = partitions.into();
             let local_roots = local_digests(trees, &partitions, TreeLevel::Root);
             let request = compare_request(&partitions, TreeLevel::Root, &local_roots, None);
-            state.send(node, partitions[0], request, RpcPurpose::TransferCheck(layout));
+            state.send(node, partitions[0], request, RpcPurpose::TransferCheck(step));
             self.root_checks.insert((partitions[0], node), TransferCheck { partitions, local_roots });
         }
     }
 
     /// Completes the transfers whose sources are empty or equal, and schedules sessions for the others, or for all of
     /// them if the comparison failed.
-    pub(crate) fn on_checked(&mut self, now: Instant, layout: LayoutId, first: PeerReplica, response: PeerResult) {
-        if self.step.is_none_or(|(pending, _)| pending != layout) {
+    pub(crate) fn on_checked(
+        &mut self,
+        now: Instant,
+        step: (LayoutId, ChangeStep),
+        first: PeerReplica,
+        response: PeerResult,
+    ) {
+        // A late response has roots from before this step, which lack the writes that it is to copy.
+        if self.step != Some(step) {
             return;
         }
         let Some(check) = self.root_checks.remove(&first) else { return };
@@ -219,5 +226,27 @@ fn sources(state: &ShardState, change: &LayoutChange, partition: Partition) -> V
         others.filter(|(_, node)| is_source(*node)).collect()
     } else {
         Vec::new()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peer::PeerResponse;
+
+    #[test]
+    fn comparison_of_an_earlier_step_completes_nothing() {
+        let (layout, source) = (LayoutId::default(), (Partition(0), NodeId(1)));
+        let check = TransferCheck { partitions: [source.0].into(), local_roots: vec![7] };
+        let mut transfers = Transfers {
+            step: Some((layout, ChangeStep::Resync)),
+            remaining: [(source, Instant(0))].into(),
+            root_checks: [(source, check)].into(),
+            ..Transfers::default()
+        };
+        for (step, remaining) in [(ChangeStep::Transfer, 1), (ChangeStep::Resync, 0)] {
+            transfers.on_checked(Instant(0), (layout, step), source, Ok(PeerResponse::DigestMatch));
+            assert_eq!(transfers.remaining.len(), remaining);
+        }
     }
 }

@@ -49,6 +49,8 @@ pub(super) fn change_layout_during_a_fault(world: &mut World) -> Result<(), Stri
     world.run(world.cluster.env.config.quiet_period());
     outage.require_requests(world);
     let mut waits = vec![Wait::Barrier, Wait::Proof];
+    // A catch-up that passes although some keys cannot be read has merely met none of them.
+    waits.retain(|wait| *wait != Wait::Proof || !outage.blocks_reads(world));
     waits.retain(|wait| passes(world, *wait, u64::MAX, BASELINE_TIMEOUT));
 
     let before = newest_layout(world);
@@ -166,6 +168,16 @@ impl Outage {
             return Err(format!("a {wait:?} waits for {}, which has been removed", node.name));
         }
         if has_passed { Ok(()) } else { Err(format!("a {wait:?} waits for {awaited:?} in a change with {self:?}")) }
+    }
+
+    /// Returns whether the ends of the cut link are the only replicas that are left of some partition.
+    fn blocks_reads(&self, world: &World) -> bool {
+        let Some((ends, view)) = self.cut.zip(views(world).next()) else { return false };
+        let is_faulty = |node| {
+            let index = world.cluster.env.index_of(node);
+            index.is_some_and(|index| ends.contains(&index) || self.dead.contains(&index))
+        };
+        (0..view.layout.partitions()).any(|partition| view.layout.replicas(Partition(partition)).all(is_faulty))
     }
 
     /// Returns whether one end of the cut link has to copy a partition from the other.

@@ -471,4 +471,5 @@ fn is_usable_fallback(state: &ShardState, quorum: &JointQuorum, partition: Parti
     let view = &*state.view;
     (!quorum.is_regional() || view.region_of(node) == view.region_of(view.me))
         && state.verdict(partition, node) < Verdict::Unreachable
+        && view.may_hold_hints(node, partition)
 }

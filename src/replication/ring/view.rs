@@ -398,7 +398,8 @@ impl View {
     /// replicas in any write layout, best first. The order is the same on every node.
     pub fn fallbacks(&self, partition: Partition) -> Vec<NodeId> {
         let holders = self.write_layouts().flat_map(|layout| layout.holders(partition));
-        let is_fallback = |node: &NodeId| !self.is_write_replica(*node, partition) && !self.is_removed(*node);
+        let is_fallback =
+            |node: &NodeId| !self.is_write_replica(*node, partition) && self.may_hold_hints(*node, partition);
         let mut fallbacks: Vec<NodeId> = holders.filter(is_fallback).collect();
         fallbacks.sort_unstable_by_key(|node| rendezvous_rank(*node, partition));
         fallbacks.dedup();
@@ -411,9 +412,17 @@ impl View {
         let mut nodes = self.fallbacks(partition);
         if self.has_stand_ins() {
             let replicas = self.write_layouts().flat_map(|other| other.replicas(partition));
-            nodes.extend(replicas.filter(|node| !layout.is_replica(*node, partition) && !self.is_removed(*node)));
+            nodes.extend(
+                replicas.filter(|node| !layout.is_replica(*node, partition) && self.may_hold_hints(*node, partition)),
+            );
         }
         nodes
+    }
+
+    /// Returns whether a node may count towards W with a hint. A new holder may not until all members know of the
+    /// change, because a replica that does not ask it for hints would report a wrong bound on its staleness.
+    pub fn may_hold_hints(&self, node: NodeId, partition: Partition) -> bool {
+        !self.is_removed(node) && !self.is_restricted(node, partition)
     }
 
     /// Returns whether a layout change is in progress in which the replicas of each layout may stand in as fallbacks in

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sloop_replication::quorum::Quorums;
-use sloop_replication::ring::{Layout, View};
+use sloop_replication::ring::{ChangeStep, Layout, View};
 use sloop_wire::message::{Delete, Expiry, FieldChange, Get, ListKeys, Patch, Put, Request, RequestOptions, WriteMode};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::Partition;
@@ -178,9 +178,12 @@ fn has_quorum(
     }
 }
 
-/// Returns the holders of a partition in either layout of a change, apart from its replicas in `layout`.
+/// Returns the holders of a partition in either layout of a change, apart from its replicas in `layout`. The new ones
+/// count only once all members know of the change.
 fn other_holders(view: &View, layout: &Layout, partition: Partition) -> Vec<NodeId> {
-    let holders = BTreeSet::from_iter(view.write_layouts().flat_map(|either| either.holders(partition)));
+    let is_known = view.change.as_ref().is_none_or(|change| change.step > ChangeStep::Write);
+    let layouts = view.write_layouts().take(if is_known { 2 } else { 1 });
+    let holders = BTreeSet::from_iter(layouts.flat_map(|either| either.holders(partition)));
     let is_removed = |node| view.member(node).is_some_and(|member| member.is_removed);
     holders.into_iter().filter(|node| !layout.is_replica(*node, partition) && !is_removed(*node)).collect()
 }

@@ -173,6 +173,25 @@ fn single_replica_leaves_across_a_cut_link() {
     );
 }
 
+/// The two replicas have not heard of the change and know no fallback, so they report that their read is current.
+#[test]
+fn new_node_is_no_fallback_until_all_members_know_of_the_change() {
+    check(
+        "cluster nodes=3
+         > put j 1 at replica1
+         > join new1 by replica1
+         > wait 5s
+         > cut replica1 from replica2 replica3
+         > cut new1 from replica2 replica3
+         > admin commit at replica1
+         > put k 1 at replica1
+         > wait 3s
+         > get k at replica2
+         > step at replica2 -> no change
+         > step at replica1 -> write",
+    );
+}
+
 #[test]
 fn barrier_gathers_a_fallback_across_a_cut_link() {
     check(

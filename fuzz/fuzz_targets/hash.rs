@@ -1,10 +1,10 @@
 //! Fuzzes the codec of hashes, whose bytes any client can put, and patches of them. No input may cause a panic, a hash
-//! has only one encoding, and a patch changes only its field.
+//! has only one encoding, a condition sees the value of its field, and a patch changes only its field.
 
 #![cfg_attr(fuzzing, no_main)]
 
 use sloop_fuzz::fuzz_target;
-use sloop_wire::message::{FieldChange, HashPatch, WriteMode, hash};
+use sloop_wire::message::{Condition, FieldChange, HashPatch, hash};
 use sloop_wire::types::Value;
 
 fuzz_target!(|bytes: &[u8]| {
@@ -20,8 +20,14 @@ fuzz_target!(|bytes: &[u8]| {
         1 => (FieldChange::Set(Value::default()), Ok(Some(String::new()))),
         _ => (FieldChange::Add(7), hash::add(hash::get(&fields, name), 7).map(|sum| Some(sum.to_string()))),
     };
-    let patch = HashPatch { changes: vec![(name.into(), change)], clears_ttl: false, mode: WriteMode::Blind };
+    let condition = Some(Condition::field(name).is_missing());
+    let patch = HashPatch { changes: vec![(name.into(), change)], condition, ..HashPatch::default() };
+    let found = patch.unmet_condition(Some(&value)).unwrap();
+    assert_eq!(found.as_ref().map(|found| &found[name][..]), hash::get(&fields, name));
     let Ok(patched) = patch.apply(Some(&value)) else { return };
+    for sum in patch.sums(Some(&value)).unwrap() {
+        assert_eq!(expected, Ok(Some(sum.to_string())));
+    }
     let patched = hash::decode(patched.as_ref()).unwrap();
     assert_eq!(hash::get(&patched, name), expected.unwrap().as_ref().map(String::as_bytes));
     assert!(patched.iter().filter(|field| field[0] != name).eq(fields.iter().filter(|field| field[0] != name)));

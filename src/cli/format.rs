@@ -63,7 +63,7 @@ pub(super) fn parse_prefix_option(text: Option<&str>, hex: bool, for_all: &str) 
     prefix(text.unwrap_or_default(), hex)
 }
 
-fn decode_argument(what: &str, text: &str, hex: bool) -> Result<Vec<u8>, CliError> {
+pub(super) fn decode_argument(what: &str, text: &str, hex: bool) -> Result<Vec<u8>, CliError> {
     if !hex {
         return Ok(text.as_bytes().to_vec());
     }
@@ -75,6 +75,11 @@ pub(super) fn context(option: &str, text: &str) -> Result<Bytes, CliError> {
     BASE64.decode(text).map(Bytes::from).map_err(|error| {
         CliError::usage(format!("{option} is not a context that `sloop get --context` has printed: {error}"))
     })
+}
+
+/// Formats a field as `NAME=VALUE`.
+pub(super) fn field_line(name: &[u8], value: &[u8]) -> String {
+    format!("{}={}", escape(name), escape(value))
 }
 
 /// Returns the JSON fields of a key: lossy UTF-8, and exact base64.

@@ -72,6 +72,8 @@ pub(super) struct QueuedRequest {
 pub(super) struct SharedConnectionState {
     /// Whether the node has [`Features::NOT_FOUND`].
     pub reports_not_found: bool,
+    /// Whether the node has [`Features::QUERIES`].
+    pub has_queries: bool,
     /// The node's index in [`ClientConfig::nodes`], if it is a seed node.
     pub seed_index: Option<usize>,
     /// The address at which the client reached the node.
@@ -256,6 +258,7 @@ async fn connect_to_resolved(
     let (reader, writer) = stream.into_split();
     let remote = Arc::new(SharedConnectionState {
         reports_not_found: welcome.features.contains(Features::NOT_FOUND),
+        has_queries: welcome.features.contains(Features::QUERIES),
         seed_index,
         address,
         ..SharedConnectionState::default()

@@ -194,7 +194,7 @@ impl<'a> Driver<'a> {
         };
         trace!(node = handle.remote.address, "sending");
         let sent_at = self.client.shared.hedger.now();
-        let request = self.prepare(attempt, sent_at);
+        let request = self.prepare(attempt, sent_at, handle.remote.has_queries);
         self.flights.push(Flight {
             source: Source { node, reports_not_found: handle.remote.reports_not_found },
             transfers: handle.remote.clock.start_timer(),
@@ -205,13 +205,16 @@ impl<'a> Driver<'a> {
         Effect::Wait
     }
 
-    fn prepare(&mut self, attempt: Attempt, now: Micros) -> ClientRequest {
+    fn prepare(&mut self, attempt: Attempt, now: Micros, has_queries: bool) -> ClientRequest {
         if attempt.has_new_number {
             self.number = self.writer.map(Writer::next_id);
         }
         let mut prepared = self.request.clone();
         for request in requests_mut(&mut prepared) {
             attempt.apply(request, now);
+            if !has_queries {
+                request.omit_counts();
+            }
             if self.number.is_some()
                 && let Some(operation) = request.operation_mut()
             {

@@ -44,8 +44,8 @@ mod tests;
 struct Manual;
 
 pub use sloop_wire::message::{
-    ContextError, EditError, EditResult, NodeInfo, OperationNumber, Precondition, QuorumReport, ServerError, Sibling,
-    VersionLimit, WriteMode, WriteResult,
+    Condition, ConditionField, ContextError, EditError, EditResult, NodeInfo, Operand, OperationNumber, Precondition,
+    QuorumReport, ServerError, Sibling, VersionLimit, WriteMode, WriteResult,
 };
 #[doc(hidden)]
 pub use sloop_wire::message::{VersionInfo, VersionList};

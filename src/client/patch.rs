@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use sloop_wire::message::{self, FieldChange, PatchTtl, Request, WriteMode, WriteResult};
+use sloop_wire::message::{self, Condition, FieldChange, PatchTtl, Request, WriteMode, WriteResult};
 use sloop_wire::types::{LengthError, Value};
 
 use super::client::Client;
@@ -18,6 +18,8 @@ use super::operation::{Entry, Operation, parse_write};
 pub struct Patch {
     changes: Vec<Result<(Arc<str>, FieldChange), LengthError>>,
     ttl: PatchTtl,
+    condition: Option<Condition>,
+    replaces: bool,
 }
 
 impl Patch {
@@ -38,7 +40,7 @@ impl Patch {
 
     /// Adds to a counter, which starts at 0 and must not overflow. An acknowledged add counts exactly once, and one
     /// with an unknown outcome at most once. On an ordinary key, it fails if the name is that of a field and of no
-    /// counter.
+    /// counter. On a linearizable key, [`WriteResult::count`] returns the new number.
     pub fn add(self, name: impl AsRef<str>, amount: i64) -> Patch {
         self.with(name.as_ref(), Ok(FieldChange::Add(amount)))
     }
@@ -46,6 +48,37 @@ impl Patch {
     /// Clears the key's time to live, so that its fields and counters no longer expire.
     pub fn clear_ttl(self) -> Patch {
         Patch { ttl: PatchTtl::Clear, ..self }
+    }
+
+    /// Applies the patch only if the fields of a linearizable key satisfy `condition`, and any earlier one. Otherwise it
+    /// fails with [`ServerError::ConditionFailed`](crate::ServerError::ConditionFailed), and nothing is written.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let node = sloop_testkit::TestNode::start().await?;
+    /// # let client = sloop_client::Client::connect(node.addr()).await?;
+    /// use sloop_client::{Condition, Patch};
+    ///
+    /// client.patch("=item:7", Patch::new().set("left", "1")).await?;
+    /// let buy = Patch::new().add("left", -1).only_if(Condition::field("left").ge(1));
+    /// assert_eq!(client.patch("=item:7", buy.clone()).await?.count("left"), Some(0));
+    /// assert!(client.patch("=item:7", buy).await.is_err());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn only_if(mut self, condition: Condition) -> Patch {
+        self.condition = Some(match self.condition.take() {
+            Some(earlier) => earlier.and(condition),
+            None => condition,
+        });
+        self
+    }
+
+    /// Removes all fields of a linearizable key that the patch does not set or add to. If it names none, that deletes the
+    /// key.
+    pub fn replace(self) -> Patch {
+        Patch { replaces: true, ..self }
     }
 
     fn with(mut self, name: &str, change: Result<FieldChange, LengthError>) -> Patch {
@@ -58,8 +91,8 @@ impl Client {
     /// Changes some fields of a key atomically, and leaves the others alone. It needs no read and no context.
     ///
     /// The fields of a linearizable key are a Redis hash, and a patch of them can have a condition, such as
-    /// [`Operation::if_present`]. An add then changes a field that holds a decimal number, and removing the last field
-    /// deletes the key.
+    /// [`Patch::only_if`] or [`Operation::if_present`]. An add then changes a field that holds a decimal number, and
+    /// removing the last field deletes the key.
     ///
     /// [`Operation::ttl`] sets the time to live of the key, whose fields and counters all expire together. An empty
     /// patch with a TTL only renews the key, and a patch without one leaves the expiry alone.
@@ -85,7 +118,8 @@ impl Client {
     pub fn patch(&self, key: impl AsRef<[u8]>, patch: Patch) -> Operation<WriteResult> {
         let request = |key| {
             let changes = patch.changes.into_iter().collect::<Result<_, _>>()?;
-            Ok(message::Patch { ttl: patch.ttl, ..message::Patch::new(key, changes) }.into_request(WriteMode::Blind)?)
+            let plain = message::Patch { ttl: patch.ttl, ..message::Patch::new(key, changes) };
+            Ok(plain.into_request(WriteMode::Blind)?.with_condition(patch.condition, patch.replaces)?)
         };
         Operation::new(self, key, request, parse_write)
     }

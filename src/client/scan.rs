@@ -1,10 +1,11 @@
-//! Key listing: a paginated prefix scan over the whole cluster.
+//! Key listing: a paginated prefix scan over the whole cluster, or a range under one hash tag.
 
+use std::mem::replace;
 use std::panic::resume_unwind;
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, TryStreamExt};
-use sloop_wire::message::{ListKeys, Page, Reply, Request, RequestOptions, ServerError};
+use sloop_wire::message::{KeyRange, ListKeys, Page, Reply, Request, RequestOptions, ServerError};
 use sloop_wire::pager::{Cursor, Pager};
 use sloop_wire::request::MAX_PAGE_LIMIT;
 use sloop_wire::ring::{Partition, Ring};
@@ -27,12 +28,16 @@ const PAGE_KEYS: u16 = 128;
 /// rather than skipping keys.
 ///
 /// Keys are ordered by partition and then by their bytes. The order is stable, but only keys with the same hash tag are
-/// sorted lexicographically.
+/// sorted lexicographically. Those can be read as a range, with [`Listing::start`], [`Listing::end`] and
+/// [`Listing::reverse`].
 #[derive(Debug)]
 #[must_use = "a listing does nothing until its keys or pages are read"]
 pub struct Listing {
     client: Client,
     prefix: Bytes,
+    range: KeyRange,
+    /// The number of keys that the listing may still return.
+    left: usize,
     options: RequestOptions,
     /// The starting position, or `None` to start at the first key.
     start: Option<Cursor>,
@@ -69,6 +74,8 @@ impl Client {
         Listing {
             client: self.clone(),
             prefix: prefix.into(),
+            range: KeyRange::default(),
+            left: usize::MAX,
             options: RequestOptions::default(),
             start: None,
             pages: None,
@@ -77,6 +84,46 @@ impl Client {
 }
 
 impl Listing {
+    /// Lists only this key and higher ones, in either direction. It is a whole key, including the prefix, which needs a
+    /// complete hash tag.
+    pub fn start(self, key: impl AsRef<[u8]>) -> Listing {
+        let range = KeyRange::new(copy(key.as_ref()), copy(self.range.end()), self.range.is_reverse());
+        Listing { range, ..self }
+    }
+
+    /// Lists only the keys below this one, in either direction. It is a whole key, including the prefix, which needs a
+    /// complete hash tag. An empty key is no bound.
+    pub fn end(self, key: impl AsRef<[u8]>) -> Listing {
+        let range = KeyRange::new(copy(self.range.start()), copy(key.as_ref()), self.range.is_reverse());
+        Listing { range, ..self }
+    }
+
+    /// Lists the highest key first. The prefix needs a complete hash tag.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let node = sloop_testkit::TestNode::start().await?;
+    /// # let client = sloop_client::Client::connect(node.addr()).await?;
+    /// client.put("{ann}/2027-01-05", "apples").await?;
+    /// client.put("{ann}/2027-02-11", "pears").await?;
+    ///
+    /// let newest = client.list("{ann}/").reverse().limit(10).entries().await?;
+    /// assert_eq!(newest[0].value()?.unwrap(), "pears");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn reverse(self) -> Listing {
+        let range = KeyRange::new(copy(self.range.start()), copy(self.range.end()), true);
+        Listing { range, ..self }
+    }
+
+    /// Ends the listing after this many keys. Under a hash tag, no more than these are read. [`Listing::cursor`] then
+    /// continues after them.
+    pub fn limit(self, keys: usize) -> Listing {
+        Listing { left: keys, ..self }
+    }
+
     /// Sets the number of replicas to read for each partition. 0 uses the cluster's R. With 1, the listing works with a
     /// single surviving replica, but may miss keys. With [`LOCAL_QUORUM`](crate::LOCAL_QUORUM), it stays in the
     /// client's region.
@@ -92,7 +139,7 @@ impl Listing {
         self
     }
 
-    /// Resumes an earlier listing of the same prefix from its [`Listing::cursor`].
+    /// Resumes an earlier listing of the same prefix and range from its [`Listing::cursor`].
     pub fn after(mut self, cursor: Cursor) -> Listing {
         self.start = Some(cursor);
         self.pages = None;
@@ -110,9 +157,47 @@ impl Listing {
     ///
     /// # Errors
     /// [`ServerError::QuorumNotMet`] if too few replicas of a partition respond, [`ServerError::Malformed`] if the
-    /// cursor belongs to another cluster, and [`Error::Connection`] or [`Error::Deadline`] if no node responds.
+    /// cursor belongs to another cluster or a range has no hash tag, and [`Error::Connection`] or [`Error::Deadline`]
+    /// if no node responds.
     pub async fn next_page(&mut self) -> Result<Option<Vec<Key>>> {
         Ok(self.fetch(false).await?.map(|page| page.keys))
+    }
+
+    /// Like [`Listing::next_page`], but returns for each key what a get with the listing's quorum would. Small values
+    /// arrive with their keys, in the same round trip.
+    ///
+    /// # Errors
+    /// As for [`Listing::next_page`], or for a get.
+    pub async fn next_values(&mut self) -> Result<Option<Vec<Entry>>> {
+        loop {
+            let (before, left) = (self.cursor().cloned(), self.left);
+            let Some(page) = self.next_entries().await? else { return Ok(None) };
+            // The listing stays before the page until the gets have succeeded.
+            let after = (replace(&mut self.start, before), self.pages.take());
+            self.left = left;
+            let unread = Vec::from_iter(page.iter().filter(|(_, entry)| entry.is_none()).map(|(key, _)| key.clone()));
+            let mut got = self.client.get_many_with_quorum(unread, self.options.quorum).await.into_iter();
+            let entries = page.into_iter().filter_map(|(_, entry)| entry.map(Ok).or_else(|| got.next()));
+            let mut entries: Vec<Entry> = entries.collect::<Result<_>>()?;
+            entries.retain(|entry| !entry.is_absent());
+            (self.start, self.pages) = after;
+            self.left -= entries.len();
+            if !entries.is_empty() {
+                return Ok(Some(entries));
+            }
+        }
+    }
+
+    /// Returns all remaining keys with their values. Set a [limit](Listing::limit) unless you know that they are few.
+    ///
+    /// # Errors
+    /// As for [`Listing::next_values`].
+    pub async fn entries(mut self) -> Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        while let Some(page) = self.next_values().await? {
+            entries.extend(page);
+        }
+        Ok(entries)
     }
 
     /// Like [`Listing::next_page`], but most keys come with what a get with the listing's quorum would have returned.
@@ -123,15 +208,15 @@ impl Listing {
     #[doc(hidden)]
     pub async fn next_entries(&mut self) -> Result<Option<Vec<(Key, Option<Entry>)>>> {
         let Some(page) = self.fetch(true).await? else { return Ok(None) };
-        let mut reads = page.reads.into_iter().peekable();
-        let entries = page.keys.into_iter().map(|key| {
-            let entry = reads.next_if(|(read, _)| *read == key).map(|(key, result)| Entry::new(key, result));
-            (key, entry)
-        });
+        let entries = page.into_entries().map(|(key, read)| (key.clone(), read.map(|read| Entry::new(key, read))));
         Ok(Some(entries.collect()))
     }
 
     async fn fetch(&mut self, with_values: bool) -> Result<Option<Page>> {
+        self.range.validate(&self.prefix)?;
+        if self.left == 0 {
+            return Ok(None);
+        }
         if self.pages.is_none() {
             self.pages = Some(PageFetcher { pager: Pager::new(self.position().await?), in_flight: JoinSet::new() });
         }
@@ -139,9 +224,16 @@ impl Listing {
         let prefix = self.prefix.clone();
         // Fetch all keys of a hash tag in one request, up to the protocol's page limit. Values would take too long.
         let limit = if hash_tag(&prefix).is_some() && !with_values { MAX_PAGE_LIMIT } else { PAGE_KEYS };
-        let request =
-            ListKeys { partition: Partition(0), prefix, after: None, limit, with_values, options: self.options };
-        pages.next(&self.client, &request).await
+        let (range, options) = (self.range.clone(), self.options);
+        let request = ListKeys { range, with_values, options, ..ListKeys::new(Partition(0), prefix, limit) };
+        let Some(mut page) = pages.next(&self.client, &request, self.left).await? else { return Ok(None) };
+        if page.keys.len() > self.left {
+            page.keys.truncate(self.left);
+            self.start = Some(pages.pager.cursor().after(page.keys[self.left - 1].clone()));
+            self.pages = None;
+        }
+        self.left -= page.keys.len();
+        Ok(Some(page))
     }
 
     /// Gives up the rest of the partition for which [`Listing::next_page`] has just failed, and returns it.
@@ -180,19 +272,28 @@ impl Listing {
         Box::pin(pages.try_flatten())
     }
 
-    /// Splits the rest of the listing into at most `parts` disjoint listings, which can be read in parallel.
+    /// Splits the rest of the listing into at most `parts` disjoint listings, which can be read in parallel. A
+    /// [limit](Listing::limit) applies to each of them.
     ///
     /// # Errors
     /// Fails if no node responds or the cursor belongs to another cluster.
     pub async fn split(self, parts: usize) -> Result<Vec<Listing>> {
-        let part = |cursor| Listing { options: self.options, ..self.client.list(self.prefix.clone()) }.after(cursor);
+        let part = |cursor| {
+            let listing = self.client.list(self.prefix.clone()).limit(self.left).after(cursor);
+            Listing { range: self.range.clone(), options: self.options, ..listing }
+        };
         Ok(self.position().await?.split(parts).into_iter().map(part).collect())
     }
 
     /// Returns the cursor at which the listing continues, after checking it against the cluster's ring.
     async fn position(&self) -> Result<Cursor> {
-        let info = self.client.info().await?;
-        let ring = Ring::try_new(info.partitions).ok_or_else(|| Error::unexpected("an info request", &info))?;
+        let known = self.client.table().topology.as_ref().map(|topology| topology.ring);
+        let ring = if let Some(ring) = known {
+            ring
+        } else {
+            let info = self.client.info().await?;
+            Ring::try_new(info.partitions).ok_or_else(|| Error::unexpected("an info request", &info))?
+        };
         match self.cursor() {
             None => Ok(Cursor::start(ring, &self.prefix)),
             Some(cursor) if cursor.ring() == ring => Ok(cursor.clone()),
@@ -204,6 +305,10 @@ impl Listing {
     }
 }
 
+fn copy(bound: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(bound)
+}
+
 /// Prefetches the pages of a listing.
 #[derive(Debug)]
 struct PageFetcher {
@@ -212,14 +317,18 @@ struct PageFetcher {
 }
 
 impl PageFetcher {
-    /// Returns the next non-empty page.
-    async fn next(&mut self, client: &Client, request: &ListKeys) -> Result<Option<Page>> {
+    /// Returns the next non-empty page. `left` is the number of keys that the caller still needs.
+    async fn next(&mut self, client: &Client, request: &ListKeys, left: usize) -> Result<Option<Page>> {
         while self.pager.cursor().partition().is_some() {
             let page = self.pager.take().transpose()?;
             // Prefetch the following pages while the caller processes this one.
-            while let Some((partition, after)) = self.pager.next_request() {
+            let needed = left.saturating_sub(page.as_ref().map_or(0, |page| page.keys.len()));
+            let limit = u16::try_from(needed).unwrap_or(u16::MAX).min(request.limit);
+            while limit > 0
+                && let Some((partition, after)) = self.pager.next_request()
+            {
                 let client = client.clone();
-                let keys = ListKeys { partition, after, ..request.clone() };
+                let keys = ListKeys { partition, after, limit, ..request.clone() };
                 self.in_flight.spawn(async move { (partition, fetch_page(&client, keys).await) });
             }
             match page {

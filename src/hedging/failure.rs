@@ -61,6 +61,7 @@ impl Failure {
             ServerError::ClocksDisagree | ServerError::Other { code: 100..200, .. } => Cause::Unavailable,
             ServerError::OperationAhead { .. } | ServerError::OperationTooOld { is_retry: false, .. } => Cause::Number,
             ServerError::PreconditionFailed { .. }
+            | ServerError::ConditionFailed { .. }
             | ServerError::EditRejected(_)
             | ServerError::AlreadyExpired { .. } => Cause::Conflict,
             ServerError::ReplyTooLarge { .. } => Cause::TooLarge,

@@ -43,9 +43,11 @@ impl ReadTree for Tree {
         self.read_value(key, false).map_err(|cause| self.read_error(cause))
     }
 
-    fn range(&self, range: Range<Vec<u8>>) -> impl Iterator<Item = Result<KvPair, LsmError>> {
-        self.data.range(range).enumerate().map(|(index, entry)| {
-            if index % YIELD_ENTRIES == YIELD_ENTRIES - 1 {
+    fn range(&self, range: Range<Vec<u8>>) -> impl DoubleEndedIterator<Item = Result<KvPair, LsmError>> {
+        let mut count = 0_usize;
+        self.data.range(range).map(move |entry| {
+            count += 1;
+            if count.is_multiple_of(YIELD_ENTRIES) {
                 std::thread::yield_now();
             }
             self.read_entry(entry)

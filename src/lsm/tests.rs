@@ -1,7 +1,6 @@
 use std::ops::Bound;
 use std::{fs, io};
 
-use bytes::Bytes;
 use rustix::io::Errno;
 use sloop_replication::io::{Hint, KeyDigest, Scan, ScanMode};
 use sloop_replication::merkle::{LeafIndex, LeafSet, key_digest};
@@ -117,7 +116,7 @@ pub(super) fn dir_size(dir: &Path) -> u64 {
 }
 
 fn scan(leaves: LeafSet, after: Option<Key>, mode: ScanMode) -> Scan {
-    Scan { partition: Partition(0), prefix: Bytes::new(), leaves, after, mode }
+    Scan { leaves, after, ..Scan::new(Partition(0), mode) }
 }
 
 /// Returns `keys` keys of partition 0 with their versions, in storage order.

@@ -1,23 +1,26 @@
 //! Encodes a [`ServerError`] as a code, two numeric arguments and a message.
 //!
 //! ```text
-//! error = code u16, first u64, second u64, length u16, text, [length u32, context] (with code 32 only)
+//! error = code u16, first u64, second u64, length u16, text, with code 32: length u32, context, if second is 1: found fields
 //! ```
 //! The range that a code falls in says whether anything was written, so that a client can handle unknown codes:
 //! - Below 100, the request is invalid, and nothing was written.
 //! - From 100, nothing was written, and the same request may succeed later.
 //! - From 200, the write may have taken effect, or may still do so.
 
+use std::sync::Arc;
+
 use bytes::{BufMut, BytesMut};
 
 use super::codec::{DecodeError, Reader, Result, UNKNOWN_STALENESS, put_bytes32, put_text, put_u64s, unknown_tag};
+use crate::condition::{get_found_fields, put_found_fields};
 use crate::message::{ContextError, EditError, Precondition, Refusal, ServerError, VersionLimit};
 use crate::types::{CoreId, LengthError, WallTime};
 
 /// Maximum length of an error message in bytes. Longer ones are truncated.
 const MAX_TEXT_BYTES: usize = 512;
 
-/// Maximum size of an encoded error in bytes, excluding the context of a failed precondition.
+/// Maximum size of an encoded error in bytes, excluding the context and the fields of a failed condition.
 pub(crate) const MAX_ERROR_BYTES: usize = 2 + 16 + 2 + MAX_TEXT_BYTES + 4;
 
 /// The code, field name and minimum length for each field that has its own length error. Other fields use code 1.
@@ -48,8 +51,11 @@ pub fn put_error(out: &mut BytesMut, error: &ServerError) {
         | ServerError::Other { text, .. } => put_text(out, text, MAX_TEXT_BYTES),
         other => put_text(out, &other.to_string(), MAX_TEXT_BYTES),
     }
-    if let ServerError::PreconditionFailed { context, .. } = error {
+    if let ServerError::PreconditionFailed { context, .. } | ServerError::ConditionFailed { context, .. } = error {
         put_bytes32(out, context);
+    }
+    if let ServerError::ConditionFailed { fields: Some(fields), .. } = error {
+        put_found_fields(out, fields);
     }
 }
 
@@ -89,6 +95,7 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
             };
             (32, kind, 0)
         }
+        ServerError::ConditionFailed { ref fields, .. } => (32, 3, fields.is_some().into()),
         ServerError::EditRejected(error) => (33, error as u64, 0),
         ServerError::NotACounter { .. } => (33, 6, 0),
         ServerError::WrongKeyKind { .. } => (34, 0, 0),
@@ -155,6 +162,10 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         31 => ServerError::QuorumImpossible {
             requested: checked_narrow(first)?,
             replication_factor: checked_narrow(second)?,
+        },
+        32 if first == 3 => ServerError::ConditionFailed {
+            context: from.context()?,
+            fields: if second == 1 { Some(Arc::new(get_found_fields(from)?)) } else { None },
         },
         32 => ServerError::PreconditionFailed {
             precondition: match first {

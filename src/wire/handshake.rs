@@ -90,6 +90,8 @@ impl Features {
     pub const HASHES: Features = Features(256);
     /// [`ServerError::PatchNotFound`] in reply to a lookup.
     pub const NOT_FOUND: Features = Features(512);
+    /// Ranges of keys, and patches of linearizable keys that have a condition, replace all fields or return counts.
+    pub const QUERIES: Features = Features(2_048);
     /// The features with which a client can decode every reply.
     pub const ALL_REPLIES: Features =
         Features(Features::FIELDS.0 | Features::KEY_TTL.0 | Features::COPIES.0 | Features::NOT_FOUND.0);
@@ -103,6 +105,7 @@ impl Features {
             | Features::LISTED_VALUES.0
             | Features::COPIES.0
             | Features::HASHES.0
+            | Features::QUERIES.0
             | Features::NOT_FOUND.0,
     );
 

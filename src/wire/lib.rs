@@ -19,6 +19,7 @@ pub mod codec;
 pub mod frame;
 pub mod transfer;
 pub mod handshake;
+pub mod condition;
 pub mod request;
 pub mod response;
 pub mod error;

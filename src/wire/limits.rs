@@ -36,6 +36,13 @@ pub const MAX_FIELDS_BYTES: usize = 1024 * 1024;
 /// Maximum number of fields of a linearizable key, and in a patch of one. Each write copies them all.
 pub const MAX_HASH_FIELDS: usize = 1_024;
 
+/// Maximum number of tests in the condition of a patch. The proposer runs them while its core does nothing else.
+pub const MAX_CONDITION_TESTS: usize = 1_024;
+
+/// Maximum size of the fields that the error of a failed condition includes, in bytes. Unlike a read, an error does not
+/// wait for memory.
+pub const MAX_FOUND_FIELDS_BYTES: usize = 64 * 1024;
+
 /// Maximum number of removed sums that a key may remember when it gets a new counter. A counter has a sum for each node
 /// that has added to it, so this leaves room for removing all counters of a key several times while a node is down.
 pub const MAX_REMOVED_SUMS: usize = 20 * MAX_FIELDS;

@@ -8,6 +8,8 @@
 //! 0x04  siblings  key
 //! 0x05  keys      partition u16, prefix length u16, prefix, after length u16 (0 none), after, limit u16, options
 //!                 (32: with values)
+//! 0x12  range     as keys, but before the options: start length u16 (0 none), start, end length u16 (0 none), end,
+//!                 flags u8 (1 reverse)
 //! 0x06  batch     count u32, repeated: kind u8 (0x01, 0x02 or 0x0e), body
 //! 0x07  ping
 //! 0x08  info
@@ -34,7 +36,8 @@
 //! change    = 0 u8 (touch), condition u8 | 1 u8 (add), amount i64
 //!           | 2 u8 (set), condition u8, flags u8 (1 keep the expiry), value | 3 u8 (delete)
 //!           | 4 u8 (program), effect u8, tenant u64, length u32, code; between nodes only
-//!           | 5 u8 (patch), mode, flags u8 (1 clear the TTL), count u32, repeated: field with a name length u32
+//!           | 5 u8 (patch), mode, flags u8 (1 clear the TTL, 2 replace, 4 condition, 8 return the counts),
+//!             count u32, repeated: field with a name length u32; if 4: see `condition`
 //! field     = name length u16, name, then 0 u8 (set), value | 1 u8 (remove) | 2 u8 (add), amount i64
 //!           | 3 u8 (set the count), count i64
 //! saved     = 0 u8 (no field) | 1 u8 (a value) or 2 u8 (a counter), name length u16, name;
@@ -57,14 +60,15 @@ use super::frame::{
     CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES, put_frame,
 };
 use crate::codec::{field_bytes, get_field, put_field};
+use crate::condition::{condition_bytes, get_condition, put_condition};
 use crate::limits::{
     MAX_BATCH_KEYS, MAX_CURSOR_BYTES, MAX_FIELD_NAME_BYTES, MAX_FIELDS, MAX_GROUP_REQUESTS, MAX_HASH_FIELDS,
     MAX_KEY_BYTES, MAX_PAGE_KEYS, MAX_RESTORED_FIELDS, MAX_RESTORED_SIBLINGS, MAX_VALUE_BYTES,
 };
 use crate::message::{
-    Change, ClientRequest, Delete, Edit, Expiry, FieldChange, Get, Group, HashPatch, KeyCopy, ListChanges, ListKeys,
-    Patch, PatchTtl, Program, ProgramEffect, Put, Request, RequestOptions, SavedValue, SendTime, SetCondition,
-    TouchCondition, Watch, WriteMode,
+    Change, ClientRequest, Delete, Edit, Expiry, FieldChange, Get, Group, HashPatch, KeyCopy, KeyRange, ListChanges,
+    ListKeys, Patch, PatchTtl, Program, ProgramEffect, Put, Request, RequestOptions, SavedValue, SendTime,
+    SetCondition, TouchCondition, Watch, WriteMode,
 };
 use crate::ring::Partition;
 use crate::ring_map::{get_layout_id, put_layout_id};
@@ -87,6 +91,7 @@ const PATCH: u8 = 0x0e;
 const CHANGES: u8 = 0x0f;
 const ANNOUNCE_DELETE: u8 = 0x10;
 const ANNOUNCE_BACKUP: u8 = 0x11;
+const RANGE: u8 = 0x12;
 
 const STRICT: u8 = 1;
 const RETRY: u8 = 2;
@@ -109,6 +114,12 @@ const LOOKUP: u8 = 8;
 /// The clients of sloop 0.5 set this flag, which has no effect.
 const SEEKS_MAJORITY: u8 = 16;
 const COPY: u8 = 32;
+
+// The flags of the patch of a linearizable key.
+const CLEARS_TTL: u8 = 1;
+const REPLACES: u8 = 2;
+const HAS_CONDITION: u8 = 4;
+const RETURNS_COUNTS: u8 = 8;
 
 /// Size of the smallest request in a batch: a read of a one-byte key.
 const MIN_REQUEST_BYTES: usize = 1 + 2 + 1 + OPTIONS_BYTES;
@@ -215,7 +226,8 @@ pub fn request_bytes(request: &Request) -> usize {
                 Change::Patch(patch) => {
                     let changes =
                         patch.changes.iter().map(|(name, change)| 4 + name.len() + field_change_bytes(change));
-                    mode_bytes(&patch.mode) + 1 + 4 + changes.sum::<usize>()
+                    let condition = patch.condition.as_ref().map_or(0, condition_bytes);
+                    mode_bytes(&patch.mode) + 1 + 4 + changes.sum::<usize>() + condition
                 }
             };
             key + options + write_bytes(&WriteMode::Blind) + 1 + change
@@ -229,7 +241,9 @@ pub fn request_bytes(request: &Request) -> usize {
         Request::Changes(changes) => 2 + changes.prefix.len() + 2 + changes.cursor.len() + options,
         Request::ListKeys(keys) => {
             let after = keys.after.as_ref().map_or(0, |after| after.as_bytes().len());
-            2 + 2 + keys.prefix.len() + 2 + after + 2 + options
+            let range = &keys.range;
+            let bounds = if range.is_default() { 0 } else { 2 + range.start().len() + 2 + range.end().len() + 1 };
+            2 + 2 + keys.prefix.len() + 2 + after + 2 + bounds + options
         }
     }
 }
@@ -312,8 +326,9 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
             put_key(out, key);
         }
         Request::ListKeys(keys) => {
-            out.put_u8(KEYS);
-            put_range(out, keys.partition, &keys.prefix, keys.after.as_ref(), keys.limit);
+            out.put_u8(if keys.range.is_default() { KEYS } else { RANGE });
+            put_listing(out, keys.partition, &keys.prefix, keys.after.as_ref(), keys.limit);
+            put_range(out, &keys.range);
             put_options(out, keys.options, flag(keys.with_values, VALUES));
         }
         Request::Changes(changes) => {
@@ -442,10 +457,12 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
                 requests: from.list("group", MAX_GROUP_REQUESTS, MIN_REQUEST_BYTES, get_grouped)?,
             })
         }
-        KEYS => {
-            let (partition, prefix, after, limit) = get_range(from)?;
+        KEYS | RANGE => {
+            let (partition, prefix, after, limit) = get_listing(from)?;
+            let range = if kind == RANGE { get_range(from)? } else { KeyRange::default() };
             let (options, flags) = get_options(from, VALUES)?;
-            Request::ListKeys(ListKeys { partition, prefix, after, limit, with_values: flags & VALUES != 0, options })
+            let with_values = flags & VALUES != 0;
+            Request::ListKeys(ListKeys { partition, prefix, range, after, limit, with_values, options })
         }
         CHANGES => Request::Changes(ListChanges {
             prefix: Bytes::copy_from_slice(from.bytes16("prefix", MAX_KEY_BYTES)?),
@@ -456,19 +473,35 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
     })
 }
 
-/// Encodes the partition, prefix, start key and limit of a listing.
-pub fn put_range(out: &mut BytesMut, partition: Partition, prefix: &[u8], after: Option<&Key>, limit: u16) {
+/// Encodes the partition, prefix, cursor and limit of a listing.
+pub fn put_listing(out: &mut BytesMut, partition: Partition, prefix: &[u8], after: Option<&Key>, limit: u16) {
     out.put_u16_le(partition.0);
     put_bytes16(out, prefix);
     put_key_or_none(out, after);
     out.put_u16_le(limit);
 }
 
-/// Decodes the partition, prefix, start key and limit of a listing.
-pub fn get_range(from: &mut Reader) -> Result<(Partition, Bytes, Option<Key>, u16)> {
+/// Decodes the partition, prefix, cursor and limit of a listing.
+pub fn get_listing(from: &mut Reader) -> Result<(Partition, Bytes, Option<Key>, u16)> {
     let partition = from.partition()?;
     let prefix = from.bytes16("prefix", MAX_KEY_BYTES)?;
     Ok((partition, from.to_bytes(prefix), from.key_or_none()?, from.u16("limit")?))
+}
+
+/// Encodes the bounds and the direction of a listing, or nothing if they are the default.
+pub fn put_range(out: &mut BytesMut, range: &KeyRange) {
+    if !range.is_default() {
+        put_bytes16(out, range.start());
+        put_bytes16(out, range.end());
+        out.put_u8(range.is_reverse().into());
+    }
+}
+
+/// Decodes the bounds and the direction of a listing.
+pub fn get_range(from: &mut Reader) -> Result<KeyRange> {
+    let start = Bytes::copy_from_slice(from.bytes16("start", MAX_KEY_BYTES)?);
+    let end = Bytes::copy_from_slice(from.bytes16("end", MAX_KEY_BYTES)?);
+    Ok(KeyRange::new(start, end, from.flag("range flags")?))
 }
 
 /// Encodes request options. `extra_flags` announce fields that follow the options.
@@ -663,11 +696,19 @@ fn put_change(out: &mut BytesMut, change: &Change) {
         Change::Patch(patch) => {
             out.put_u8(5);
             put_write_mode(out, &patch.mode);
-            out.put_u8(patch.clears_ttl.into());
+            out.put_u8(
+                flag(patch.clears_ttl, CLEARS_TTL)
+                    | flag(patch.replaces, REPLACES)
+                    | flag(patch.condition.is_some(), HAS_CONDITION)
+                    | flag(patch.returns_counts, RETURNS_COUNTS),
+            );
             put_list(out, patch.changes.iter(), |out, (name, change)| {
                 put_bytes32(out, name);
                 put_field_change(out, change);
             });
+            if let Some(condition) = &patch.condition {
+                put_condition(out, condition);
+            }
         }
     }
 }
@@ -695,13 +736,22 @@ fn get_change(from: &mut Reader) -> Result<Change> {
             let code = from.bytes32("code", MAX_REQUEST_FRAME_BYTES)?;
             Change::Program(Box::new(Program { code: from.to_bytes(code), effect, tenant }))
         }
-        5 => Change::Patch(Box::new(HashPatch {
-            mode: get_write_mode(from)?,
-            clears_ttl: from.flag("patch flags")?,
-            changes: from.list("fields of a patch", MAX_HASH_FIELDS, 4 + 1, |from| {
-                Ok((from.bytes32("field name", MAX_VALUE_BYTES)?.into(), get_field_change(from)?))
-            })?,
-        })),
+        5 => Change::Patch(Box::new(get_hash_patch(from)?)),
         tag => return Err(unknown_tag("change", tag)),
+    })
+}
+
+fn get_hash_patch(from: &mut Reader) -> Result<HashPatch> {
+    let mode = get_write_mode(from)?;
+    let flags = from.flags("patch flags", CLEARS_TTL | REPLACES | HAS_CONDITION | RETURNS_COUNTS)?;
+    Ok(HashPatch {
+        mode,
+        clears_ttl: flags & CLEARS_TTL != 0,
+        replaces: flags & REPLACES != 0,
+        returns_counts: flags & RETURNS_COUNTS != 0,
+        changes: from.list("fields of a patch", MAX_HASH_FIELDS, 4 + 1, |from| {
+            Ok((from.bytes32("field name", MAX_VALUE_BYTES)?.into(), get_field_change(from)?))
+        })?,
+        condition: if flags & HAS_CONDITION == 0 { None } else { Some(get_condition(from)?) },
     })
 }

@@ -5,8 +5,8 @@
 //! 0x81  read      quorum, context, count u32, repeated: dot, written_at u64, expires_at u64, if 32: field, value;
 //!                 if 16: count u32, repeated: name length u16, name of a replica that responded;
 //!                 if 64: fields_expire_at u64; if 128: count u32, steps of counts, like siblings with a field
-//! 0x82  write     quorum, flags u8 (1 deduplicated), dot, written_at u64, expires_at u64, context, count u32,
-//!                 superseded dots
+//! 0x82  write     quorum, flags u8 (1 deduplicated, 2 counts), dot, written_at u64, expires_at u64, context,
+//!                 count u32, superseded dots; if 2: count u32, repeated: name length u32, name, number i64
 //! 0x84  versions  context, count u32, repeated: dot, node length u16, node, written_at u64, expires_at u64, operation,
 //!                                               flags u8 (1 a value, 2 a field), [field], [value]
 //! 0x85  page      quorum, next length u16 (0 none), next, count u32, keys;
@@ -45,12 +45,14 @@ use super::codec::{
 use super::error::{MAX_ERROR_BYTES, get_error, put_error};
 use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, frame_len, put_frame};
 use crate::codec::{DOT_BYTES, field_bytes, get_dot, get_field, put_dot, put_field};
+use crate::condition::found_fields_bytes;
 use crate::limits::{
     MAX_BATCH_KEYS, MAX_CONTEXT_BYTES, MAX_CURSOR_BYTES, MAX_GROUP_REQUESTS, MAX_NODE_NAME_BYTES, MAX_PAGE_KEYS,
+    MAX_VALUE_BYTES,
 };
 use crate::message::{
-    CatchUpStatus, ChangedKeys, ClientResponse, EditResult, NodeInfo, Outcome, Page, QuorumReport, ReadResult, Reply,
-    ServerError, Sibling, VersionInfo, VersionList, WriteResult,
+    CatchUpStatus, ChangedKeys, ClientResponse, Counts, EditResult, NodeInfo, Outcome, Page, QuorumReport, ReadResult,
+    Reply, ServerError, Sibling, VersionInfo, VersionList, WriteResult,
 };
 use crate::ring_map::{get_ring_map, put_ring_map};
 use crate::types::{ClusterId, CoreId, Dot, DotList, Key, WallTime};
@@ -87,6 +89,8 @@ const HAS_FIELD: u8 = 2;
 const APPLIED: u8 = 1;
 const DEDUPLICATED: u8 = 2;
 const HAS_PREVIOUS: u8 = 4;
+const IS_REPEAT: u8 = 1;
+const HAS_COUNTS: u8 = 2;
 const NEVER: u64 = 0;
 const MIN_SIBLING_BYTES: usize = DOT_BYTES + 16 + 4;
 const MIN_VERSION_BYTES: usize = DOT_BYTES + 2 + 16 + 2 + 1;
@@ -133,6 +137,9 @@ pub fn limit_size(outcome: &Outcome, available: usize) -> (Cow<'_, Outcome>, usi
         Err(ServerError::PreconditionFailed { precondition, .. }) => {
             ServerError::PreconditionFailed { precondition: *precondition, context: Bytes::new() }
         }
+        Err(ServerError::ConditionFailed { .. }) => {
+            ServerError::ConditionFailed { context: Bytes::new(), fields: None }
+        }
         Err(_) => return (Cow::Borrowed(outcome), bytes),
         Ok(_) => ServerError::ReplyTooLarge { bytes: bytes as u64, max: MAX_RESPONSE_FRAME_BYTES as u64 },
     };
@@ -145,7 +152,9 @@ pub fn outcome_bytes(outcome: &Outcome) -> usize {
         Ok(Reply::Read(read)) => read_bytes(read),
         Ok(Reply::Write(write)) => {
             let superseded = DOT_BYTES * write.superseded.len();
-            QUORUM_BYTES + 1 + DOT_BYTES + 16 + 4 + write.context.len() + 4 + superseded
+            let counts: usize = write.counts.iter().map(|(name, _)| 4 + name.len() + 8).sum();
+            let counts_bytes = if write.counts.is_empty() { 0 } else { 4 + counts };
+            QUORUM_BYTES + 1 + DOT_BYTES + 16 + 4 + write.context.len() + 4 + superseded + counts_bytes
         }
         Ok(Reply::Edit(edit)) => {
             let previous = edit.previous.as_ref().map_or(0, |value| 4 + value.len());
@@ -168,6 +177,9 @@ pub fn outcome_bytes(outcome: &Outcome) -> usize {
             4 + 2 + changed.cursor.len() + 4 + keys.sum::<usize>() + status
         }
         Err(ServerError::PreconditionFailed { context, .. }) => MAX_ERROR_BYTES + context.len(),
+        Err(ServerError::ConditionFailed { context, fields }) => {
+            MAX_ERROR_BYTES + context.len() + fields.as_deref().map_or(0, found_fields_bytes)
+        }
         Err(_) => MAX_ERROR_BYTES,
     }
 }
@@ -366,7 +378,7 @@ fn get_write_quorum(from: &mut Reader) -> Result<QuorumReport> {
 fn put_write(out: &mut BytesMut, write: &WriteResult) {
     out.put_u8(WRITE);
     put_write_quorum(out, write.quorum);
-    out.put_u8(write.deduplicated.into());
+    out.put_u8(flag(write.deduplicated, IS_REPEAT) | flag(!write.counts.is_empty(), HAS_COUNTS));
     put_dot(out, write.dot);
     put_times(out, write.written_at, write.expires_at);
     put_bytes32(out, &write.context);
@@ -376,11 +388,17 @@ fn put_write(out: &mut BytesMut, write: &WriteResult) {
     } else {
         put_list(out, write.superseded.iter(), |out, dot| put_dot(out, *dot));
     }
+    if !write.counts.is_empty() {
+        put_list(out, write.counts.iter(), |out, (name, count)| {
+            put_bytes32(out, name);
+            out.put_i64_le(*count);
+        });
+    }
 }
 
 fn get_write(from: &mut Reader) -> Result<WriteResult> {
     let quorum = get_write_quorum(from)?;
-    let deduplicated = from.flag("write flags")?;
+    let flags = from.flags("write flags", IS_REPEAT | HAS_COUNTS)?;
     let dot = get_dot(from)?;
     let (written_at, expires_at) = get_times(from)?;
     let context = from.context()?;
@@ -390,7 +408,15 @@ fn get_write(from: &mut Reader) -> Result<WriteResult> {
     if incomplete {
         superseded.pop();
     }
-    Ok(WriteResult { quorum, deduplicated, incomplete, dot, written_at, expires_at, context, superseded })
+    let deduplicated = flags & IS_REPEAT != 0;
+    let counts = if flags & HAS_COUNTS == 0 { Counts::default() } else { get_counts(from)? };
+    Ok(WriteResult { quorum, deduplicated, incomplete, counts, dot, written_at, expires_at, context, superseded })
+}
+
+fn get_counts(from: &mut Reader) -> Result<Counts> {
+    from.list("counts", UNLIMITED, 4 + 8, |from| {
+        Ok((from.bytes32("field name", MAX_VALUE_BYTES)?.into(), from.u64("count")?.cast_signed()))
+    })
 }
 
 fn put_edit(out: &mut BytesMut, edit: &EditResult) {

@@ -16,7 +16,7 @@ use sloop_wire::types::WallTime;
 
 use super::run::{CommandResult, explain_quorum, key_error, revision_fields, run};
 use crate::command::{CliError, CommandOutput};
-use crate::format::{BASE64, context, key, key_fields, merge_json, quorum_fields};
+use crate::format::{BASE64, context, field_line, key, key_fields, merge_json, quorum_fields};
 use crate::options;
 use crate::options::ClientArgs;
 use crate::terminal::escape;
@@ -152,8 +152,14 @@ impl Get {
     }
 }
 
-fn field_line(name: &[u8], value: &[u8]) -> String {
-    format!("{}={}", escape(name), escape(value))
+/// Returns the latest value of a key and its fields, each escaped so that it has no tab or line break.
+pub(super) fn value_cells(entry: &Entry) -> Vec<String> {
+    if !entry.hash().is_empty() {
+        return entry.hash().iter().map(|(name, value)| field_line(name, value)).collect();
+    }
+    let fields = entry.reply().latest_fields().into_iter();
+    let fields = fields.map(|(field, sibling)| field_line(field.name.as_bytes(), sibling.value.as_bytes()));
+    entry.latest().map(|latest| escape(latest.value.as_bytes())).into_iter().chain(fields).collect()
 }
 
 /// Describes how a read was served.
@@ -174,7 +180,7 @@ fn describe_quorum(entry: &Entry) -> String {
     format!("{names} responded ({replicas} of {n} replicas, R {required}){hedged}: {staleness}{behind}")
 }
 
-fn entry_json(entry: &Entry) -> Json {
+pub(super) fn entry_json(entry: &Entry) -> Json {
     let sibling = |sibling: &Sibling| {
         let json = json!({
             "valueBase64": BASE64.encode(sibling.value.as_bytes()),

@@ -11,6 +11,7 @@ use sloop_wire::message::describe_failed_write;
 
 use super::catch_up::name_down_nodes;
 use crate::command::{CliError, CommandOutput, block_on, print_stderr};
+use crate::format::field_line;
 use crate::options::{ClientArgs, TOKEN_HINT, WithGlobalArgs, connect_error, parse_duration_arg, token};
 use crate::terminal;
 
@@ -97,7 +98,12 @@ pub(super) async fn write_error(client: &Client, error: Error) -> CliError {
     let revision = server_error(&error).and_then(ServerError::revision);
     let message = describe_failed_write(&error.to_string(), server_error(&error), error.may_have_written());
     let error = match error {
-        Error::Server(ServerError::PreconditionFailed { .. }) => CliError::negative(message),
+        Error::Server(ServerError::ConditionFailed { fields: Some(fields), .. }) => {
+            let found = Vec::from_iter(fields.iter().map(|(name, value)| field_line(name, value))).join(", ");
+            let found = if found.is_empty() { "none of them" } else { &found };
+            CliError::negative(message).with_hint(format!("Of the fields that it names, the key has {found}"))
+        }
+        Error::Server(error) if error.is_unmet_condition() => CliError::negative(message),
         _ => explain_quorum(client, &error, CliError::failure(message)).await,
     };
     match revision {

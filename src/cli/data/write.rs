@@ -8,6 +8,7 @@ use argh::FromArgs;
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
 use sloop_client::{Client, Entry, Error, Key, Operation, ServerError, Value, WriteMode, WriteResult};
+use sloop_control::http::fields::FieldValues;
 use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::message::context_revision;
 use sloop_wire::quorum::{LOCAL_QUORUM, parse_quorum};
@@ -18,7 +19,7 @@ use super::deletion::Deletion;
 use super::key_set::KeySet;
 use super::run::{CommandResult, input, key_error, revision_fields, write_error};
 use crate::command::CliError;
-use crate::format::{BASE64, context, key, key_fields, merge_json, parse_prefix_option, quorum_fields};
+use crate::format::{BASE64, context, field_line, key, key_fields, merge_json, parse_prefix_option, quorum_fields};
 use crate::options;
 use crate::terminal::escape;
 
@@ -179,6 +180,11 @@ pub(super) async fn write(
     if key.is_linearizable() && !tombstone {
         result.output.line(&written.revision().to_string());
     }
+    if !written.counts.is_empty() {
+        // Scripts parse the revision, so the counts go to standard error.
+        let counts = written.counts.iter().map(|(name, count)| field_line(name, count.to_string().as_bytes()));
+        result.notes.push(format!("counts: {}", Vec::from_iter(counts).join(", ")));
+    }
     if replaced > 1 {
         result.notes.push(format!("replaced {replaced} values from concurrent writes"));
     }
@@ -204,6 +210,7 @@ fn written_json(key: &Key, tombstone: bool, written: &WriteResult) -> Json {
         "context": BASE64.encode(&written.context),
         "level": quorum_fields(written.quorum),
     });
+    let fields = merge_json(fields, FieldValues::of_counts(written).map_or(json!({}), |counts| json!(counts)));
     merge_json(merge_json(fields, key_fields(key)), revision_fields(context_revision(&written.context)))
 }
 

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::access::{AuthorizedRequest, Requester};
 use super::error::ApiError;
-use super::kv::{ListedKey, listing_bytes};
+use super::listing::{ListedKey, listing_bytes};
 use super::{AppState, Result, request, response};
 
 /// A page is returned once it has this many keys. The last response may have added a few thousand.
@@ -73,7 +73,7 @@ fn parse(uri: &Uri, headers: &HeaderMap) -> Result<ListChanges> {
     let mut listing = ListChanges { prefix: Bytes::new(), cursor: String::new(), options };
     for (name, value) in request::parameters(uri) {
         match name {
-            "prefix" => listing.prefix = request::prefix(value)?,
+            "prefix" => listing.prefix = request::key_part(name, value)?,
             "cursor" => listing.cursor = percent_decode_str(value).decode_utf8_lossy().into_owned(),
             "catch_up" if matches!(value, "start" | "continue") => listing = listing.catching_up(value == "start"),
             "catch_up" => return Err(ApiError::malformed("catch_up must be start or continue")),

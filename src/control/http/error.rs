@@ -9,6 +9,7 @@ use sloop_replication::membership::CommandError;
 use sloop_wire::message::{Refusal, ServerError, describe_failed_write};
 
 use super::conditional::revision_tag;
+use super::fields::FieldValues;
 use super::{BASE64, CONTEXT, Phase, context_header};
 
 /// Why a request failed.
@@ -147,6 +148,11 @@ impl ApiError {
                 json!({"needed": needed, "got": got})
             }
             ServerError::PreconditionFailed { context, .. } => json!({"context": BASE64.encode(context)}),
+            ServerError::ConditionFailed { context, fields } => {
+                let mut details = fields.as_deref().map_or(json!({}), |fields| json!(FieldValues::of_found(fields)));
+                details["context"] = BASE64.encode(context).into();
+                details
+            }
             ServerError::QuorumImpossible { requested, replication_factor } => {
                 json!({"asked": requested, "copies": replication_factor})
             }
@@ -170,7 +176,9 @@ impl ApiError {
             ServerError::Overloaded { retry_after_ms, .. } => {
                 Some((RETRY_AFTER, HeaderValue::from(retry_after_ms.div_ceil(1_000))))
             }
-            ServerError::PreconditionFailed { context, .. } => Some((CONTEXT.clone(), context_header(context)?)),
+            ServerError::PreconditionFailed { context, .. } | ServerError::ConditionFailed { context, .. } => {
+                Some((CONTEXT.clone(), context_header(context)?))
+            }
             _ => None,
         }
     }
@@ -201,7 +209,7 @@ fn status(error: &ServerError) -> StatusCode {
         | ServerError::NotACounter { .. }
         | ServerError::EditRejected(_) => StatusCode::CONFLICT,
         ServerError::CursorExpired => StatusCode::GONE,
-        ServerError::PreconditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
+        ServerError::PreconditionFailed { .. } | ServerError::ConditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
         ServerError::Unreadable { .. }
         | ServerError::ReplyTooLarge { .. }
         | ServerError::ResultLost

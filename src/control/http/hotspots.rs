@@ -143,14 +143,7 @@ async fn find_common_hash_tag(node: &NodeContext, requester: &Requester, partiti
     let workers = node.workers.for_client(requester.client());
     let deadline = Instant::now() + TAG_SEARCH_TIMEOUT;
     let options = RequestOptions { quorum: 1, ..RequestOptions::default() };
-    let mut listing = ListKeys {
-        partition,
-        prefix: Bytes::new(),
-        after: None,
-        limit: 2 * MIN_COMMON_TAG_KEYS,
-        with_values: false,
-        options,
-    };
+    let mut listing = ListKeys { options, ..ListKeys::new(partition, Bytes::new(), 2 * MIN_COMMON_TAG_KEYS) };
     let mut counts = BTreeMap::<Vec<u8>, u16>::new();
     loop {
         let reply = timeout_at(deadline, workers.request(Request::ListKeys(listing.clone()))).await;

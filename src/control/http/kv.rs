@@ -1,63 +1,20 @@
-//! The key-value API: `/kv/{key}`, `/kv/` and `/debug/siblings/{key}`.
+//! The key-value API: `/kv/{key}` and `/debug/siblings/{key}`.
 
-use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header::{ACCEPT, VARY};
-use axum::http::{HeaderMap, HeaderValue, Uri};
-use bytes::Bytes;
-use serde::Serialize;
+use axum::http::{HeaderMap, HeaderValue};
 use sloop_replication::claim::ClaimedAdd;
-use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::message::{
-    Delete, Get, ListKeys, Page, Put, ReadResult, Reply, Request, RequestOptions, ServerError, VersionList, WriteMode,
-    hash,
+    Delete, Get, Put, ReadResult, Reply, Request, RequestOptions, ServerError, VersionList, WriteMode, hash,
 };
-use sloop_wire::pager::{Cursor, CursorError, Pager};
-use sloop_wire::request::MAX_PAGE_LIMIT;
-use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
-use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 use super::access::{AuthorizedRequest, Requester};
 use super::conditional::Representation;
 use super::request::{self, WriteOptions};
-use super::response::Base64;
 use super::{ApiError, AppState, JSON, RAW, Result, claim, response};
-
-/// A listing returns a partial page after this time, so that proxies do not time out.
-const LIST_TIME_LIMIT: Duration = Duration::from_secs(2);
-
-/// Approximate bytes of listing response per byte of key, since each key appears both as text and in base64.
-const RESPONSE_BYTES_PER_KEY_BYTE: usize = 3;
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(super) struct ListResponse<'a> {
-    /// Sorted by partition, then by key. Keys with the same hash tag are therefore in byte order.
-    keys: Vec<ListedKey<'a>>,
-    /// Cursor for the next request, or null after the last key. More keys may follow even if `keys` is empty.
-    next: Option<String>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename_all = "camelCase")]
-pub(super) struct ListedKey<'a> {
-    /// The key as UTF-8, with invalid bytes replaced.
-    key: Cow<'a, str>,
-    /// The key in base64.
-    key_base64: Base64<'a>,
-}
-
-impl ListedKey<'_> {
-    pub(super) fn of(key: &Key) -> ListedKey<'_> {
-        ListedKey { key: String::from_utf8_lossy(key.as_bytes()), key_base64: Base64(key.as_bytes()) }
-    }
-}
 
 pub(super) async fn get(AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest) -> Result {
     let key = request::key(&uri, "/kv/")?;
@@ -154,8 +111,7 @@ pub(super) async fn send_write(state: &AppState, requester: &Requester, mut requ
     }
     state.request(requester, request).await.map_err(|error| {
         // The key records these verdicts on a retry, and gives them to every other attempt too.
-        let is_settled =
-            may_be_retry && matches!(error, ServerError::PreconditionFailed { .. } | ServerError::EditRejected(_));
+        let is_settled = may_be_retry && (error.is_unmet_condition() || matches!(error, ServerError::EditRejected(_)));
         ApiError::WriteFailed { error, is_repeatable, is_settled }
     })
 }
@@ -192,107 +148,4 @@ fn preference(headers: &HeaderMap, range: &str) -> Option<Preference> {
         }
     }
     None
-}
-
-/// Lists the keys of the cluster, one page per request.
-pub(super) async fn list(AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest) -> Result {
-    let (listing, cursor) = parse_list_request(&uri, &headers)?;
-    let start = match cursor {
-        None => Cursor::start(state.node.ring, &listing.prefix),
-        Some(cursor) if cursor.ring() == state.node.ring => cursor,
-        Some(_) => return Err(ApiError::malformed("the cursor belongs to another cluster")),
-    };
-    requester.access.check(&Request::ListKeys(listing.clone()))?;
-    let workers = state.node.workers.for_client(requester.client());
-    let budget = requester.budget(&state.response_memory);
-    let read = || async { Ok(read_keys(&workers, &listing, start.clone()).await?) };
-    let ((keys, next), permit) = budget.read(read, |(keys, _)| listing_bytes(keys)).await?;
-    let bytes = listing_bytes(&keys);
-    let encode = move || {
-        let keys = keys.iter().map(ListedKey::of).collect();
-        response::encode_json(&ListResponse { keys, next: next.as_ref().map(Cursor::to_string) })
-    };
-    Ok(response::large_json(bytes, permit, encode).await)
-}
-
-/// Returns the approximate size of a list of [`ListedKey`]s, in bytes.
-pub(super) fn listing_bytes(keys: &[Key]) -> usize {
-    keys.iter().map(|key| key.as_bytes().len() * RESPONSE_BYTES_PER_KEY_BYTE).sum()
-}
-
-/// Parses the filter, the options and the cursor of a listing. The pager fills in the partition later.
-fn parse_list_request(uri: &Uri, headers: &HeaderMap) -> Result<(ListKeys, Option<Cursor>)> {
-    let options = RequestOptions { timeout_ms: request::deadline(headers)?, ..RequestOptions::default() };
-    let mut listing = ListKeys {
-        partition: Partition(0),
-        prefix: Bytes::new(),
-        after: None,
-        limit: MAX_PAGE_LIMIT,
-        with_values: false,
-        options,
-    };
-    let mut cursor = None;
-    let invalid_cursor = |error: CursorError| ApiError::malformed(format!("cursor: {error}"));
-    for (name, value) in request::parameters(uri) {
-        match name {
-            "prefix" => listing.prefix = request::prefix(value)?,
-            "limit" => {
-                let limit = request::number(name, value, MAX_PAGE_LIMIT.into())?;
-                listing.limit = u16::try_from(limit).expect("at most a page");
-            }
-            "cursor" => cursor = Some(value.parse().map_err(invalid_cursor)?),
-            "r" | request::READ_QUORUM => listing.options.quorum = request::parse_quorum(name, value)?,
-            "deadline_ms" => listing.options.timeout_ms = request::number(name, value, u32::MAX)?,
-            _ => return Err(request::unknown_parameter(name, "prefix, limit, cursor, r and deadline_ms")),
-        }
-    }
-    Ok((listing, cursor))
-}
-
-/// Reads pages until the key limit or the time limit is reached. Returns an error only if no progress was made.
-async fn read_keys(
-    workers: &WorkerHandle,
-    listing: &ListKeys,
-    start: Cursor,
-) -> Result<(Vec<Key>, Option<Cursor>), ServerError> {
-    let mut pager = Pager::new(start.clone());
-    let mut in_flight = JoinSet::new();
-    let started = Instant::now();
-    let limit = usize::from(listing.limit);
-    let mut keys = Vec::new();
-    // Ignore the time limit until there is progress, or the client would resend the same cursor forever.
-    while pager.cursor().partition().is_some()
-        && keys.len() < limit
-        && (started.elapsed() < LIST_TIME_LIMIT || *pager.cursor() == start)
-    {
-        match pager.take() {
-            Some(Ok(page)) => keys.extend(page.keys),
-            Some(Err(error)) if *pager.cursor() == start => return Err(error),
-            Some(Err(_)) => break,
-            None => {
-                while let Some((partition, after)) = pager.next_request() {
-                    in_flight.spawn(page(workers.clone(), ListKeys { partition, after, ..listing.clone() }));
-                }
-                let joined = in_flight.join_next().await.expect("the next page has been requested");
-                let (partition, result) = joined.expect("a panic aborts the process");
-                pager.on_result(partition, result);
-            }
-        }
-    }
-    let is_truncated = keys.len() > limit;
-    keys.truncate(limit);
-    let next = match keys.last() {
-        Some(last) if is_truncated => Some(pager.cursor().after(last.clone())),
-        _ => pager.cursor().partition().map(|_| pager.cursor().clone()),
-    };
-    Ok((keys, next))
-}
-
-async fn page(workers: WorkerHandle, listing: ListKeys) -> (Partition, Result<Page, ServerError>) {
-    let partition = listing.partition;
-    match workers.request(Request::ListKeys(listing)).await {
-        Ok(Reply::Keys(page)) => (partition, Ok(page)),
-        Ok(other) => unreachable!("unexpected reply to a listing: {other:?}"),
-        Err(error) => (partition, Err(error)),
-    }
 }

@@ -12,9 +12,11 @@ mod request;
 pub mod fields;
 mod claim;
 mod kv;
+mod listing;
 mod batch;
 mod changes;
 mod edit;
+pub mod condition;
 mod patch;
 mod contents;
 mod replicas;
@@ -233,7 +235,7 @@ fn routes() -> Vec<(&'static str, Policy, MethodRouter<Arc<AppState>>)> {
     let replicas = get(replicas::replicas);
     let experiments = get(experiments::list).post(experiments::start).delete(experiments::stop);
     vec![
-        ("/kv/", Policy::Authenticated, get(kv::list)),
+        ("/kv/", Policy::Authenticated, get(listing::list)),
         ("/kv/{*key}", Policy::Authenticated, key),
         ("/batch/get", Policy::Authenticated, post(batch::get)),
         ("/changes", Policy::Authenticated, get(changes::list)),

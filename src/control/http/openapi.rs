@@ -23,7 +23,7 @@ use super::changes::ChangesResponse;
 use super::cluster::PartitionMap;
 use super::contents::{KeyContents, ReplaceValuesRequest};
 use super::experiments::ExperimentRun;
-use super::kv::ListResponse;
+use super::listing::ListResponse;
 use super::node_stats::NodeStats;
 use super::overview::Overview;
 use super::patch::PatchRequest;
@@ -60,7 +60,7 @@ const CHANGE_REJECTED: ErrorResponse = (409, "the change is not possible now; th
 const FEED_DISABLED: ErrorResponse = (409, "a node lacks the setting change_retention, or an upgrade is unfinished");
 const EXPIRED: ErrorResponse = (410, "the cursor has expired: start again without one");
 const CHANGED: ErrorResponse =
-    (412, "the precondition failed: the key has a value (If-None-Match), or has changed or none (If-Match)");
+    (412, "the key has a value (If-None-Match), has changed or has none (If-Match), or its fields fail a patch's if");
 const TOO_LARGE: ErrorResponse = (413, "the value is larger than 10 MiB");
 const ENCODED: ErrorResponse = (415, "the body has a Content-Encoding");
 const UNREADABLE: ErrorResponse = (500, "the node cannot read its data");
@@ -146,6 +146,8 @@ fn name_enums(schemas: &mut Map<String, Value>) {
 }
 
 fn error() -> Value {
+    let fields =
+        |text: &str| json!({"type": "object", "additionalProperties": {"type": "string"}, "description": text});
     json!({"type": "object", "required": ["error"], "properties": {
         "error": {"type": "string", "description": "What is wrong, and what to do."},
         "status": {"type": "integer", "description": "Only in a batch: the status that a GET of the key would have."},
@@ -157,6 +159,9 @@ fn error() -> Value {
         "copies": {"type": "integer", "description": "The effective replication factor."},
         "context": {"type": "string", "description": "The key's current context, if a precondition failed."},
         "revision": {"type": "integer", "description": "The revision of a linearizable key, if a precondition failed."},
+        "fields": fields("The fields that the failed condition of a patch names. Omitted if they are too large."),
+        "fieldsBase64": fields("Those of these fields whose values are not UTF-8, in base64."),
+        "binaryFields": fields("Those of these fields whose names are not UTF-8. Names and values are in base64."),
         "responded": {"type": "integer", "description": "Replicas that responded, if all are behind the context."},
         "acceptedMs": {"type": "integer", "description": "The staleness that the read allows, if it was exceeded."},
         "provenMs": {"type": ["integer", "null"], "description": "The staleness bound, or null if there is none."},
@@ -259,6 +264,7 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
         Operation::new("get", "/kv/", "list", "keys", "List keys.")
             .parameters(&list_parameters())
             .response(200, "a page of keys, and the cursor for the next page", &json_of::<ListResponse>(responses))
+            .errors(&[(409, "the request has start, end or reverse, and an upgrade is unfinished")])
             .errors(READ),
         Operation::new("post", "/batch/get", "batchGet", "keys", "Read the values of many keys.")
             .parameters(&[request_options(READ_QUORUM), vec![stale]].concat())
@@ -452,12 +458,19 @@ fn list_parameters() -> Vec<Value> {
     let string = json!({"type": "string"});
     let limit = json!({"type": "integer", "minimum": 1, "maximum": MAX_PAGE_LIMIT, "default": MAX_PAGE_LIMIT});
     let cursor = json!({"type": "string", "minLength": 1});
+    let flag = json!({"type": "string", "enum": ["false", "true"], "default": "false"});
     let filters = [
         parameter("query", "prefix", "list only keys with this prefix, percent-encoded", &string),
         parameter("query", "limit", "maximum number of keys in the response", &limit),
         parameter("query", "cursor", "the next field of the previous page", &cursor),
     ];
-    [&filters[..], &quorum_and_deadline(READ_QUORUM)].concat()
+    let range = [
+        parameter("query", "start", "the lowest key to list, percent-encoded; the prefix needs a hash tag", &string),
+        parameter("query", "end", "list only keys below this one; the prefix needs a hash tag", &string),
+        parameter("query", "reverse", "list the highest key first; the prefix needs a hash tag", &flag),
+        parameter("query", "values", "give each key the members of a GET's response", &flag),
+    ];
+    [&filters[..], &quorum_and_deadline(READ_QUORUM), &range].concat()
 }
 
 /// Returns the parameters of a request for changes.

@@ -12,6 +12,7 @@ use sloop_wire::message::{Change, Edit, FieldChange, Patch, PatchTtl, Request, S
 use sloop_wire::types::{Key, Value};
 
 use super::access::AuthorizedRequest;
+use super::condition::ConditionJson;
 use super::request::{self, WriteOptions};
 use super::{ApiError, Result, kv, response};
 
@@ -34,6 +35,12 @@ pub(super) struct PatchRequest {
     /// The counters to add to, with the amounts.
     #[cfg_attr(test, schemars(with = "Option<std::collections::BTreeMap<String, i64>>"))]
     add: Option<Members<i64>>,
+    /// Only for a linearizable key: tests of its fields, such as {"left": {">=": 1}}. All tests of an object must hold,
+    /// and any object of an array. The operators are =, !=, <, <=, > and >= with an integer or a string, and exists.
+    #[serde(rename = "if")]
+    condition: Option<ConditionJson>,
+    /// Only for a linearizable key: whether to remove all fields that the patch does not set or add to.
+    replace: Option<bool>,
     /// Only for a linearizable key: whether all names are in base64, so that they can be any bytes.
     names_in_base64: Option<bool>,
     /// Only for a linearizable key: the context of a read, since which the key must not have changed.
@@ -80,12 +87,14 @@ fn parse(patch: Patch, headers: &HeaderMap, body: &[u8]) -> Result<Request> {
     }
     changes.extend(json.remove.unwrap_or_default().0.into_iter().map(|name| (name, FieldChange::Remove)));
     changes.extend(json.add.unwrap_or_default().0.into_iter().map(|(name, amount)| (name, FieldChange::Add(amount))));
-    let mut request = Patch { changes, operation, ..patch }.into_request(mode)?;
+    let request = Patch { changes, operation, ..patch }.into_request(mode)?;
+    let mut request = request.with_condition(json.condition.map(|json| json.0), json.replace == Some(true))?;
     if json.names_in_base64 == Some(true) {
         let Request::Edit(Edit { change: Change::Patch(patch), .. }) = &mut request else {
             return Err(ApiError::malformed("the field names of an ordinary key are text: omit namesInBase64"));
         };
-        for (name, _) in &mut patch.changes {
+        let tests = patch.condition.iter_mut().flat_map(|condition| condition.alternatives.iter_mut().flatten());
+        for name in patch.changes.iter_mut().map(|(name, _)| name).chain(tests.map(|test| &mut test.name)) {
             *name = request::decode_base64("a field name", &String::from_utf8_lossy(name))?.into();
         }
     }

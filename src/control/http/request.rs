@@ -120,14 +120,15 @@ pub(super) fn key_or_hex(uri: &Uri, prefix: &str) -> Result<Key> {
     }
 }
 
-/// Decodes the `prefix` parameter. HTTP libraries encode a space in a query as a plus.
-pub(super) fn prefix(value: &str) -> Result<Bytes> {
-    let prefix: Vec<u8> = percent_decode_str(&value.replace('+', " ")).collect();
-    let length = prefix.len();
+/// Decodes a parameter that is a prefix or a bound of keys.
+/// HTTP libraries encode a space in a query as a plus.
+pub(super) fn key_part(name: &str, value: &str) -> Result<Bytes> {
+    let bytes: Vec<u8> = percent_decode_str(&value.replace('+', " ")).collect();
+    let length = bytes.len();
     if length > MAX_KEY_BYTES {
-        return Err(ApiError::malformed(format!("the prefix has {length} bytes, but a key at most {MAX_KEY_BYTES}")));
+        return Err(ApiError::malformed(format!("the {name} has {length} bytes, but a key at most {MAX_KEY_BYTES}")));
     }
-    Ok(prefix.into())
+    Ok(bytes.into())
 }
 
 /// Parses the request options from the query and the headers. `quorum` names the quorum parameter: `r` or `w`.
@@ -293,7 +294,7 @@ pub(super) fn number(name: &str, text: &str, max: u32) -> Result<u32> {
 }
 
 /// Parses a parameter that must be either `first` or `second`. Returns true for `second`.
-fn either_of(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool> {
+pub(super) fn either_of(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool> {
     match text {
         _ if text == first => Ok(false),
         _ if text == second => Ok(true),

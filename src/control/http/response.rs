@@ -21,7 +21,7 @@ use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 use super::budget::{PermitBody, Reservation};
 use super::conditional::{Representation, entity_tag, revision_tag};
 use super::decoded::DecodedValue;
-use super::fields::{FieldName, FieldsJson};
+use super::fields::{FieldName, FieldValues, FieldsJson};
 use super::{BASE64, CONTEXT, EXPIRES_AT, JSON, RAW, Result, context_header};
 use crate::node::NodeContext;
 
@@ -143,6 +143,9 @@ pub(super) struct WriteResponse<'a> {
     ok: bool,
     /// Whether the write was a delete.
     tombstone: bool,
+    /// Only for the patch of a linearizable key: the new values of the fields that it has added to.
+    #[serde(flatten)]
+    counts: Option<FieldValues<'a>>,
     /// When the write was first sent, in milliseconds since the Unix epoch.
     lww_millis: u64,
     /// When a put's value or a patch's key expires, in milliseconds since the Unix epoch, or null for never.
@@ -252,7 +255,7 @@ struct QuorumReportJson {
 }
 
 impl GetResponse<'_> {
-    fn of(result: &ReadResult, vector_clock: VectorClock) -> GetResponse<'_> {
+    pub(super) fn of(result: &ReadResult, vector_clock: VectorClock) -> GetResponse<'_> {
         GetResponse {
             found: true,
             fields: FieldsJson::of(result),
@@ -349,6 +352,7 @@ pub(super) fn write_response(
     let body = WriteResponse {
         ok: true,
         tombstone,
+        counts: FieldValues::of_counts(written),
         lww_millis: written.written_at.0,
         expires_at_millis: written.expires_at.map(|expires_at| expires_at.0),
         vector_clock: vector_clock(node, &written.context)?,
@@ -534,7 +538,7 @@ fn base64_bytes<'a>(values: impl Iterator<Item = &'a Value>) -> usize {
 
 /// Converts a context token to a vector clock, by summing the counters of each node's actors. A linearizable key
 /// has none.
-fn vector_clock(node: &NodeContext, token: &[u8]) -> Result<VectorClock> {
+pub(super) fn vector_clock(node: &NodeContext, token: &[u8]) -> Result<VectorClock> {
     if context_revision(token).is_some() {
         return Ok(VectorClock::new());
     }

@@ -285,7 +285,7 @@ impl Admission {
     /// Frees the slot of a request that has been answered.
     #[inline]
     pub(crate) fn on_reply(&mut self, now: Instant, id: RequestId, outcome: &Outcome) {
-        self.free_slot(now, id, matches!(outcome, Ok(_) | Err(ServerError::PreconditionFailed { .. })));
+        self.free_slot(now, id, outcome.as_ref().err().is_none_or(ServerError::is_unmet_condition));
     }
 
     /// Makes a request that waits for a majority a waiter, which frees its slot. It keeps the slot if the waiters would

@@ -29,7 +29,8 @@
 //! register = ballot, revision u64, forgotten varint, flags u8 (1 voter), [voter u64], count varint,
 //!            results in writer order
 //! result   = writer u64, number u64, digest u64, decided_at u64, verdict u8, revision u64,
-//!            expires_at varint (0 for never), sum varint, has previous u8, [length varint, previous value]
+//!            expires_at varint (0 for never), sum varint, flags u8 (1 previous, 2 fields),
+//!            [length varint, previous value], [length varint, fields]
 //! acceptor = promised ballot, floor revision varint, floor operation varint
 //!
 //! replacements = count u32, entries (operation u64, logical time u64, actor u64, counter u64)
@@ -62,6 +63,10 @@ const HAS_REPLACED: u8 = 16;
 const HAS_REGISTER: u8 = 32;
 const HAS_REPLICAS_READ: u8 = 64;
 const HAS_FIELD: u8 = 128;
+
+// The flags of a result.
+const HAS_PREVIOUS: u8 = 1;
+const HAS_REPLY_FIELDS: u8 = 2;
 
 // The kinds of fields.
 const VALUE: u8 = 1;
@@ -456,7 +461,14 @@ fn put_register(out: &mut impl BufMut, Register { ballot, revision, results, for
         out.put_u64_le(result.revision);
         put_varint(out, result.expires_at.map_or(0, |time| time.0));
         put_varint(out, result.sum.cast_unsigned());
-        put_option(out, result.previous.as_ref(), put_value);
+        out.put_u8(flag(result.previous.is_some(), HAS_PREVIOUS) | flag(result.fields.is_some(), HAS_REPLY_FIELDS));
+        if let Some(previous) = &result.previous {
+            put_value(out, previous);
+        }
+        if let Some(fields) = &result.fields {
+            put_varint(out, fields.len() as u64);
+            out.put_slice(fields);
+        }
     }
 }
 
@@ -472,7 +484,7 @@ fn get_register(from: &mut Reader) -> Result<Register> {
         if results.last().is_some_and(|last| last.writer >= writer) {
             return Err(unknown_tag("order of the writer", writer));
         }
-        results.push(OperationResult {
+        let mut result = OperationResult {
             writer,
             number: from.u64("operation number")?,
             digest: from.u64("operation digest")?,
@@ -481,8 +493,18 @@ fn get_register(from: &mut Reader) -> Result<Register> {
             revision: from.u64("revision")?,
             expires_at: Some(WallTime(from.varint("expires at")?)).filter(|time| time.0 != 0),
             sum: from.varint("sum")?.cast_signed(),
-            previous: from.option("previous value", get_value)?,
-        });
+            previous: None,
+            fields: None,
+        };
+        let flags = from.flags("result flags", HAS_PREVIOUS | HAS_REPLY_FIELDS)?;
+        if flags & HAS_PREVIOUS != 0 {
+            result.previous = Some(get_value(from)?);
+        }
+        if flags & HAS_REPLY_FIELDS != 0 {
+            let length = from.varint_count("fields of a result", MAX_VALUE_BYTES, 1)?;
+            result.fields = Some(from.take("fields of a result", length)?.into());
+        }
+        results.push(result);
     }
     Ok(Register { ballot, revision, results, forgotten, voter })
 }

@@ -82,6 +82,9 @@ pub struct OperationResult {
     pub sum: i64,
     /// The value before an edit that asked for it, or the encoded reply to a group.
     pub previous: Option<Value>,
+    /// The encoded counts of a patch, or the fields for which its condition did not hold. Unlike the rest of the result,
+    /// they may be dropped to save space. They need cluster version 6.
+    pub fields: Option<Arc<[u8]>>,
 }
 
 /// How a write ended.
@@ -140,7 +143,8 @@ impl Register {
     /// Returns the approximate size in bytes.
     pub(super) fn bytes(&self) -> usize {
         let previous: usize = self.results.iter().flat_map(|result| &result.previous).map(Value::len).sum();
-        size_of::<Register>() + size_of_val(&self.results[..]) + previous
+        let fields: usize = self.results.iter().flat_map(|result| &result.fields).map(|fields| fields.len()).sum();
+        size_of::<Register>() + size_of_val(&self.results[..]) + previous + fields
     }
 
     /// Builds the versions that store this register. `counter` numbers the proposals of the ballot's proposer, from 1.
@@ -243,6 +247,7 @@ mod tests {
                 sum: -1,
                 expires_at: (writer == 1).then_some(WallTime(5)),
                 previous: value.clone(),
+                fields: (counter > 4).then(|| [1, 2].into()),
                 ..OperationResult::default()
             };
             let results = (0..proposer).map(result).collect();

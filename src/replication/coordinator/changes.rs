@@ -80,12 +80,9 @@ impl PendingChanges {
             let options = RequestOptions { quorum, strict: true, ..self.request.options };
             let prefix = self.request.prefix.clone();
             cx.start(Request::ListKeys(ListKeys {
-                partition,
-                prefix,
                 after,
-                limit: MAX_PAGE_LIMIT,
-                with_values: false,
                 options,
+                ..ListKeys::new(partition, prefix, MAX_PAGE_LIMIT)
             }));
             return Progress::Pending;
         }

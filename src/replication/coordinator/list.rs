@@ -2,7 +2,8 @@
 //!
 //! Each replica returns its keys with their versions, but without values. The coordinator merges them key by key, and
 //! lists the keys that have a value, up to the *horizon*: the end of the shortest replica page. Beyond the horizon,
-//! that replica may have further keys, or newer versions of keys that the other replicas have returned.
+//! that replica may have further keys, or newer versions of keys that the other replicas have returned. In a
+//! reverse range, all of this is mirrored.
 //!
 //! The newest register of a linearizable key may be a delete or an expiry that a minority has accepted, and that will
 //! never be chosen. If the replicas differ, a listing that reads a majority therefore lets a get decide. A *strict*
@@ -15,7 +16,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sloop_wire::message::{ListKeys, Page, QuorumReport, ServerError};
+use sloop_wire::message::{KeyRange, ListKeys, Page, QuorumReport, ServerError};
 use sloop_wire::timeouts::MAX_HEDGE_DELAY;
 use sloop_wire::types::{Key, NodeId, WallTime};
 use smallvec::SmallVec;
@@ -42,6 +43,7 @@ use crate::state::verdict::Verdict;
 pub(super) struct Listing {
     request: ListKeys,
     pub(super) fanout: Fanout,
+    /// The keys of each page ascend, even in a reverse range.
     pages: SmallVec<ReplicaPage, 3>,
     /// The nodes, including this one, that have been asked and have not responded.
     awaited: Nodes,
@@ -117,12 +119,12 @@ impl Listing {
     }
 
     fn key_range(&self) -> List {
-        let ListKeys { partition, prefix, after, mut limit, .. } = self.request.clone();
+        let ListKeys { partition, prefix, range, after, mut limit, .. } = self.request.clone();
         // Values may have ended the local page early, and the others need not go beyond it.
         if self.has_local_values && self.pages[0].next.is_some() {
             limit = u16::try_from(self.pages[0].entries.len()).unwrap_or(limit).clamp(1, limit);
         }
-        List { partition, prefix, after, limit }
+        List { partition, prefix, range, after, limit }
     }
 
     fn send_to_next(&mut self, cx: &mut RequestContext) {
@@ -255,8 +257,13 @@ impl Listing {
     /// Counts a replica's page. Returns false for a page that does not advance the cursor, which would make the client
     /// loop forever.
     fn add(&mut self, from: NodeId, mut page: ReplicaPage) -> bool {
-        let advances = page.next.is_none() || page.next > self.request.after;
+        let ListKeys { range, after, .. } = &self.request;
+        let advances =
+            after.as_ref().zip(page.next.as_ref()).is_none_or(|(after, next)| range.order(after, next).is_lt());
         if advances {
+            if range.is_reverse() {
+                page.entries.reverse();
+            }
             if self.pending_quorum.is_some() {
                 page.entries.retain(|(key, _)| key.is_linearizable());
             } else {
@@ -303,14 +310,16 @@ impl Listing {
         // A get needs a majority, which a smaller quorum must be able to do without.
         let reads_majority = !self.is_local(state.quorums) && self.fanout.quorum.needed() > state.quorums.n / 2;
         let unconfirmed = if is_strict || reads_majority { self.unconfirmed_absences(state) } else { BTreeSet::new() };
+        let (range, limit) = (&self.request.range, self.request.limit.into());
         let mut reads = Vec::new();
         if self.has_local_values {
             let epoch = if state.view.reads_use_newest() { state.voting_epoch_since(self.standing) } else { None };
             reads = Replicas { nodes: &self.responded, pages: &self.pages, quorum, epoch }.reads(state);
+            reads.sort_by(|(a, _), (b, _)| range.order(a, b));
         }
-        let (keys, next) = merge_pages(&mut self.pages, &unconfirmed, self.request.limit.into(), state.cluster_time());
+        let (keys, next) = merge_pages(&mut self.pages, range, &unconfirmed, limit, state.cluster_time());
         let undecided = if is_strict { BTreeSet::new() } else { unconfirmed };
-        PendingPage::new(Page { keys, reads, next, quorum }, &undecided)
+        PendingPage::new(Page { keys, reads, next, quorum }, range, &undecided)
     }
 
     /// Returns the linearizable keys whose newest register has no live value, but for which a get may still find one.
@@ -374,14 +383,15 @@ fn effective_quorum(request: &ListKeys, quorums: Quorums) -> u8 {
 /// cursor for the next page.
 fn merge_pages(
     pages: &mut [ReplicaPage],
+    range: &KeyRange,
     unconfirmed: &BTreeSet<Key>,
     limit: usize,
     now: WallTime,
 ) -> (Vec<Key>, Option<Key>) {
-    let horizon = pages.iter().filter_map(|page| page.next.as_ref()).min().cloned();
+    let horizon = pages.iter().filter_map(|page| page.next.as_ref()).min_by(|a, b| range.order(a, b)).cloned();
     let mut entries: Vec<_> = pages.iter_mut().flat_map(|page| page.entries.drain(..)).collect();
-    entries.retain(|(key, _)| horizon.as_ref().is_none_or(|horizon| key <= horizon));
-    entries.sort_by(|(a, _), (b, _)| a.cmp(b));
+    entries.retain(|(key, _)| horizon.as_ref().is_none_or(|horizon| range.order(key, horizon).is_le()));
+    entries.sort_by(|(a, _), (b, _)| range.order(a, b));
     let mut keys: Vec<Key> = Vec::new();
     for group in entries.chunk_by(|(a, _), (b, _)| a == b) {
         let merged = merge_all(group.iter().map(|(_, versions)| versions));
@@ -404,7 +414,6 @@ mod tests {
 
     use bytes::Bytes;
     use proptest::prelude::*;
-    use sloop_wire::message::RequestOptions;
     use sloop_wire::ring::{Partition, Ring};
     use sloop_wire::types::{ActorId, Dot, Value};
 
@@ -466,16 +475,7 @@ mod tests {
         let low = Quorums { n: 3, r: 1, w: 3, has_local_reads: false, has_local_writes: false, min_w: 3 };
         let local = Quorums { r: 2, has_local_reads: true, ..low };
         for (prefix, expected) in [("", (2, 3, false)), ("=db0/", (2, 3, false)), ("cart", (1, 1, true))] {
-            let options = RequestOptions::default();
-            let request = ListKeys {
-                partition: Partition(0),
-                prefix: prefix.into(),
-                after: None,
-                limit: 1,
-                with_values: false,
-                options,
-            };
-            let listing = Listing::new(request, low, 0);
+            let listing = Listing::new(ListKeys::new(Partition(0), prefix.into(), 1), low, 0);
             let of_three = listing.fanout.quorum.needed();
             let listing = listing.into_next_attempt(Quorums { n: 5, ..low });
             assert_eq!((of_three, listing.fanout.quorum.needed(), listing.is_local(local)), expected, "{prefix}");
@@ -489,29 +489,40 @@ mod tests {
             page_bytes in prop::array::uniform3(1..600_usize),
             limit in 1..6_u16,
             responded in 1..=3_usize,
+            bounds in prop::array::uniform2(prop::option::of(0..13_u8)),
+            is_reverse in any::<bool>(),
         ) {
+            let [start, end] = bounds.map(|n| n.map_or(Bytes::new(), |n| Bytes::copy_from_slice(key(n).as_bytes())));
+            let range = KeyRange::new(start, end, is_reverse);
             let replicas = &replicas(&steps)[..responded];
             let mut listed = Vec::new();
             let mut after = None;
             loop {
                 let mut pages = Vec::new();
                 for (replica, max_bytes) in replicas.iter().zip(page_bytes) {
-                    let list = List { partition: Partition(0), prefix: Bytes::new(), after: after.clone(), limit };
+                    let (range, after) = (range.clone(), after.clone());
+                    let list = List { partition: Partition(0), prefix: Bytes::new(), range, after, limit };
                     let mut scan = list.scan(Ring::new(1));
                     scan.mode = ScanMode::WithoutValues { max_live: limit.into(), max_bytes };
                     let ScanPage { entries, next, .. } = Scanner::read(Ring::new(1), &scan, replica);
                     pages.push(ReplicaPage { entries, next, voting_epoch: None });
                 }
-                let (keys, next) = merge_pages(&mut pages, &BTreeSet::new(), limit.into(), NOW);
+                let (keys, next) = merge_pages(&mut pages, &range, &BTreeSet::new(), limit.into(), NOW);
                 prop_assert!(keys.len() <= usize::from(limit));
-                prop_assert!(next.is_none() || next > after, "each page advances the cursor");
+                let moved = after.as_ref().zip(next.as_ref());
+                prop_assert!(moved.is_none_or(|(a, b)| range.order(a, b).is_lt()), "each page advances the cursor");
                 listed.extend(keys);
                 after = next;
                 if after.is_none() {
                     break;
                 }
             }
-            prop_assert_eq!(listed, reference_listing(replicas));
+            let mut expected = reference_listing(replicas);
+            expected.retain(|it| bounds[0].is_none_or(|n| key(n) <= *it) && bounds[1].is_none_or(|n| *it < key(n)));
+            if is_reverse {
+                expected.reverse();
+            }
+            prop_assert_eq!(listed, expected);
         }
     }
 }

@@ -22,9 +22,9 @@ impl Coordinator {
         state: &mut ShardState,
         store: &mut impl LocalStore,
         reply_to: ReplyTo,
-        request: Request,
+        mut request: Request,
     ) {
-        if let Err(error) = request.validate() {
+        if let Err(error) = request.validate().and_then(|()| state.fit_to_version(&mut request)) {
             return state.reply(reply_to.requester, Err(error));
         }
         let partition = request.partition(state.ring);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use sloop_wire::message::{Get, Outcome, Page, Reply, Request, ServerError};
+use sloop_wire::message::{Get, KeyRange, Outcome, Page, Reply, Request, ServerError};
 use sloop_wire::types::Key;
 
 use super::context::{Progress, RequestContext};
@@ -20,14 +20,14 @@ pub(super) struct PendingPage {
 
 impl PendingPage {
     /// Creates a page on which the `unconfirmed` keys stay only if a get finds a value.
-    pub(super) fn new(mut page: Page, unconfirmed: &BTreeSet<Key>) -> PendingPage {
+    pub(super) fn new(mut page: Page, range: &KeyRange, unconfirmed: &BTreeSet<Key>) -> PendingPage {
         let undecided = page.keys.iter().filter(|key| unconfirmed.contains(key));
         let undecided: Vec<Key> = undecided.take(MAX_GETS).cloned().collect();
         if let Some(last) = undecided.get(MAX_GETS - 1) {
-            page.keys.retain(|key| key <= last);
+            page.keys.retain(|key| range.order(key, last).is_le());
             page.next = Some(last.clone());
         }
-        page.reads.retain(|(key, _)| page.keys.binary_search(key).is_ok());
+        page.reads.retain(|(key, _)| page.keys.binary_search_by(|other| range.order(other, key)).is_ok());
         PendingPage { page, undecided }
     }
 
@@ -73,14 +73,20 @@ mod tests {
 
     #[test]
     fn page_ends_after_its_last_get() {
-        let keys = Vec::from_iter((0..300).map(|i| Key::new(format!("={i:03}")).unwrap()));
+        for is_reverse in [false, true] {
+            check_page(&KeyRange::new(Default::default(), Default::default(), is_reverse));
+        }
+    }
+
+    fn check_page(range: &KeyRange) {
+        let keys = Vec::from_iter(range.in_order(0..300).map(|i| Key::new(format!("={i:03}")).unwrap()));
         let unconfirmed = keys.iter().step_by(2).cloned().collect();
         let unlisted = Key::new("=001a").unwrap();
         let (siblings, count_steps, context, quorum, fields_expire_at, replica_names) = Default::default();
         let read = ReadResult { siblings, count_steps, context, quorum, fields_expire_at, replica_names };
         let reads = [&keys[1], &unlisted, &keys[299]].map(|key| (key.clone(), read.clone())).into();
         let PendingPage { page, undecided } =
-            PendingPage::new(Page { keys: keys.clone(), reads, ..Page::default() }, &unconfirmed);
+            PendingPage::new(Page { keys: keys.clone(), reads, ..Page::default() }, range, &unconfirmed);
         assert_eq!(page.reads, [(keys[1].clone(), read)]);
         assert_eq!(undecided.len(), MAX_GETS);
         assert_eq!(page.keys, keys[..2 * MAX_GETS - 1]);

@@ -89,6 +89,16 @@ impl Run {
         self.index[skipped..].iter().map(|&(leaf, offset)| (leaf, self.entries.at(offset as usize)))
     }
 
+    /// Iterates over the entries from `start` up to, but without, `end`, which must not be lower.
+    pub fn between<'a>(
+        &'a self,
+        start: RunPosition<'_>,
+        end: RunPosition<'_>,
+    ) -> impl DoubleEndedIterator<Item = EncodedEntry<'a>> + use<'a> {
+        let count_before = |bound: RunPosition<'_>| self.index.partition_point(|&entry| self.position(entry) < bound);
+        self.index[count_before(start)..count_before(end)].iter().map(|&(_, offset)| self.entries.at(offset as usize))
+    }
+
     /// Returns the entry of a key, if the run has it.
     pub fn find(&self, ring: Ring, key: &Key) -> Option<EncodedEntry<'_>> {
         if ring.partition(key) != self.partition {

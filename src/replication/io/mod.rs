@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sloop_wire::message::{Outcome, Request};
+use sloop_wire::message::{KeyRange, Outcome, Request};
 use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
@@ -277,13 +277,15 @@ pub struct SenderState {
     pub is_second_hop: bool,
 }
 
-/// A range scan of one partition. A listing is in key order, and any other scan in storage order ([`Scan::position`]).
+/// A range scan of one partition. A listing is in key order, and any other scan in storage order ([`Scan::order`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scan {
     /// The partition.
     pub partition: Partition,
     /// Read only keys that start with this prefix.
     pub prefix: Bytes,
+    /// Read only keys within these bounds. Only a listing may be in reverse.
+    pub range: KeyRange,
     /// Read only keys under these leaves of the partition's tree.
     pub leaves: LeafSet,
     /// Read only keys after this one, in the order of the scan.

@@ -1,10 +1,13 @@
 //! Builds the pages of a [`Scan`]. Every store uses the same [`Scanner`], so equal data gives equal pages.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use sloop_wire::ring::Ring;
+use bytes::Bytes;
+use sloop_wire::message::KeyRange;
+use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
 use crate::causality::VersionSet;
@@ -21,7 +24,7 @@ const READ_COST_DIVISOR: usize = 16;
 /// fetches one page per round trip.
 const COPY_COST_DIVISOR: usize = 4;
 
-/// The position of a key in the order of a scan.
+/// The position of a key in storage order.
 pub type Position<'a> = (LeafIndex, &'a Key);
 
 /// Returns the position of a key in the *storage order* of its partition: by Merkle leaf, then by key. Repairs and
@@ -30,20 +33,68 @@ pub fn storage_position(ring: Ring, key: &Key) -> Position<'_> {
     (LeafIndex::of(ring, key), key)
 }
 
+/// The keys from `start` up to, but without, `end`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bounds {
+    /// The lowest key, which may be empty.
+    pub start: Vec<u8>,
+    /// The lowest key that is too high, if any is. It is above `start`.
+    pub end: Option<Vec<u8>>,
+}
+
+/// Returns the lowest key that sorts after `key`.
+pub fn successor(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
+/// Returns the lowest key that sorts after all keys with this prefix, if there is one.
+pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
+    Some([&prefix[..last], &[prefix[last] + 1]].concat())
+}
+
 impl Scan {
+    /// Creates a scan of all keys of a partition.
+    pub fn new(partition: Partition, mode: ScanMode) -> Scan {
+        Scan { partition, prefix: Bytes::new(), range: KeyRange::default(), leaves: LeafSet::ALL, after: None, mode }
+    }
+
     /// Whether the scan is in key order, as listings are. All other scans are in [storage order](storage_position).
     pub fn is_in_key_order(&self) -> bool {
         matches!(self.mode, ScanMode::WithoutValues { .. } | ScanMode::WithSmallValues { .. })
     }
 
-    /// Returns the position of a key in the order of this scan.
-    pub fn position<'a>(&self, ring: Ring, key: &'a Key) -> Position<'a> {
-        if self.is_in_key_order() { (LeafIndex(0), key) } else { storage_position(ring, key) }
+    /// Compares two keys in the order of this scan.
+    #[inline]
+    pub fn order(&self, ring: Ring, a: &Key, b: &Key) -> Ordering {
+        if self.is_in_key_order() {
+            self.range.order(a, b)
+        } else {
+            storage_position(ring, a).cmp(&storage_position(ring, b))
+        }
+    }
+
+    /// Returns the keys that the scan covers in one of its leaves, or `None` if there can be none. In key order, they
+    /// are the same for every leaf.
+    pub fn bounds(&self, ring: Ring, leaf: LeafIndex) -> Option<Bounds> {
+        let mut start = self.range.start().max(&self.prefix[..]).to_vec();
+        let mut ends = [prefix_end(&self.prefix), Some(self.range.end().to_vec()).filter(|end| !end.is_empty()), None];
+        if let Some(after) = &self.after {
+            match if self.is_in_key_order() { Ordering::Equal } else { leaf.cmp(&LeafIndex::of(ring, after)) } {
+                Ordering::Less => return None,
+                Ordering::Equal if self.range.is_reverse() => ends[2] = Some(after.as_bytes().to_vec()),
+                Ordering::Equal => start = start.max(successor(after.as_bytes())),
+                Ordering::Greater => {}
+            }
+        }
+        let end = ends.into_iter().flatten().min();
+        end.as_ref().is_none_or(|end| start < *end).then_some(Bounds { start, end })
     }
 
     /// Whether the scan covers a key of its partition.
     pub fn covers(&self, ring: Ring, key: &Key) -> bool {
-        self.after.as_ref().is_none_or(|after| self.position(ring, after) < self.position(ring, key))
+        self.after.as_ref().is_none_or(|after| self.order(ring, after, key).is_lt())
+            && self.range.contains(key)
             && key.as_bytes().starts_with(&self.prefix)
             && self.leaves.contains(LeafIndex::of(ring, key))
     }
@@ -52,9 +103,9 @@ impl Scan {
 impl List {
     /// Converts a listing request into a scan. All replicas use the same limits, so equal data gives equal pages.
     pub fn scan(self, ring: Ring) -> Scan {
-        let List { partition, prefix, after, limit } = self;
+        let List { partition, prefix, range, after, limit } = self;
         let mode = ScanMode::WithoutValues { max_live: limit.into(), max_bytes: PAGE_BYTES };
-        Scan { partition, leaves: LeafSet::of_prefix(ring, &prefix), prefix, after, mode }
+        Scan { partition, leaves: LeafSet::of_prefix(ring, &prefix), prefix, range, after, mode }
     }
 }
 
@@ -88,7 +139,7 @@ impl Scanner {
         let mut scanner = Scanner::new(scan.mode.clone());
         let covered = data.iter().filter(|(key, _)| ring.partition(key) == scan.partition && scan.covers(ring, key));
         let mut covered: Vec<_> = covered.collect();
-        covered.sort_by_key(|(key, _)| scan.position(ring, key));
+        covered.sort_by(|(a, _), (b, _)| scan.order(ring, a, b));
         for (key, versions) in covered {
             if scanner.push(key.clone(), Some(Arc::clone(versions))).is_break() {
                 break;

@@ -162,7 +162,8 @@ impl RegisterCopy {
         if self.result.is_none() && may_read {
             self.is_reading = true;
             let mode = ScanMode::Digests { max: DIGESTS_PER_PAGE };
-            let scan = Scan { partition, prefix: scope.prefix(), leaves, after: self.pull.after.clone(), mode };
+            let scan =
+                Scan { prefix: scope.prefix(), leaves, after: self.pull.after.clone(), ..Scan::new(partition, mode) };
             state.scan(ScanPurpose::Copy(id), scan);
         }
         self.result.take()

@@ -128,7 +128,7 @@ impl Router {
             return state.reply(reply_to.requester, Err(error));
         }
         if let Requester::Client(_) = reply_to.requester
-            && let Err(error) = accept_client_id(state, &mut request)
+            && let Err(error) = state.fit_to_version(&mut request).and_then(|()| accept_client_id(state, &mut request))
         {
             return state.reply(reply_to.requester, Err(error));
         }
@@ -356,7 +356,8 @@ impl Router {
         match &mut outcome {
             Ok(reply) if !pending.is_retry => clear_deduplicated(reply),
             // The refusal of a retry is recorded, so that no earlier attempt can apply any more.
-            Ok(_) | Err(ServerError::PreconditionFailed { .. } | ServerError::EditRejected(_)) => {}
+            Ok(_) | Err(ServerError::EditRejected(_)) => {}
+            Err(error) if error.is_unmet_condition() => {}
             Err(error) if pending.may_have_written && !error.may_have_written() => *error = pending.no_majority(state),
             Err(_) => {}
         }

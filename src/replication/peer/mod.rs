@@ -8,7 +8,7 @@ pub mod background_work;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sloop_wire::message::{OperationNumber, Outcome, Request};
+use sloop_wire::message::{KeyRange, OperationNumber, Outcome, Request};
 use sloop_wire::request::request_bytes;
 use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{ActorId, Key, NodeId, WallTime};
@@ -284,6 +284,8 @@ pub struct List {
     pub partition: Partition,
     /// Only keys that start with this prefix.
     pub prefix: Bytes,
+    /// Only keys within these bounds, and in this direction. Any but the default needs cluster version 6.
+    pub range: KeyRange,
     /// Only keys after this one.
     pub after: Option<Key>,
     /// Maximum number of keys with a value on the page, from 1 to `MAX_PAGE_KEYS`.
@@ -293,7 +295,7 @@ pub struct List {
 /// The response to [`PeerRequest::List`].
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Page {
-    /// The keys in ascending order, with their versions.
+    /// The keys in the direction of the listing, with their versions.
     pub entries: Vec<(Key, Arc<VersionSet>)>,
     /// The last key of the page, or `None` if this is the last page.
     pub next: Option<Key>,
@@ -303,7 +305,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// Looks up the versions of a key.
+    /// Looks up the versions of a key on a page whose keys ascend.
     pub fn get(&self, key: &Key) -> Option<&VersionSet> {
         let index = self.entries.binary_search_by(|(other, _)| other.cmp(key)).ok()?;
         Some(&self.entries[index].1)
@@ -674,7 +676,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
         PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => merge.versions.bytes() + size_of_val(&*merge.replaced),
         PeerRequest::Forward(request) => request_bytes(request),
         PeerRequest::Pull(pull) => 8 * (pull.known.len() + pull.skipped.len()),
-        PeerRequest::List(list) => list.prefix.len(),
+        PeerRequest::List(list) => list.prefix.len() + list.range.start().len() + list.range.end().len(),
         PeerRequest::Changes(_, query) => query.prefix.len(),
         PeerRequest::Recover(partitions) => partitions.iter().map(|(_, leaves)| 2 + 8 * leaves.encode().count()).sum(),
         PeerRequest::Gc(gc) => match &gc.step {

@@ -62,7 +62,7 @@ pub(crate) fn on_pull(state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>
         ScanMode::Digests { max: DIGESTS_SERVED_PER_PAGE }
     };
     let Pull { partition, leaves, .. } = *pull;
-    let scan = Scan { partition, prefix: pull.scope.prefix(), leaves, after: pull.after.clone(), mode };
+    let scan = Scan { prefix: pull.scope.prefix(), leaves, after: pull.after.clone(), ..Scan::new(partition, mode) };
     state.scan(ScanPurpose::Pull(reply_to.requester, pull), scan);
 }
 

@@ -14,7 +14,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
 
@@ -255,7 +254,7 @@ impl Session {
             state.watches.retain(|partition| partition != self.partition);
         }
         let mode = ScanMode::Digests { max: DIGESTS_PER_PAGE };
-        let scan = Scan { partition: self.partition, prefix: Bytes::new(), leaves, after, mode };
+        let scan = Scan { leaves, after, ..Scan::new(self.partition, mode) };
         state.scan(ScanPurpose::Session(self.id), scan);
         Ok(())
     }

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::{PeerCore, PeerTracker};
-use sloop_wire::message::{Outcome, Refusal, Reply, ServerError};
+use sloop_wire::message::{Outcome, Refusal, Reply, Request, ServerError};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{ActorId, CoreId, Key, NodeId, Now, WallTime};
 
@@ -492,6 +492,19 @@ impl ShardState {
             }
             _ => self.refuse(requester, Refusal::CoreStalled),
         }
+    }
+
+    /// Keeps a client's request from reaching a node that cannot decode it. A patch that only asks for counts goes
+    /// ahead without them.
+    #[inline]
+    pub(crate) fn fit_to_version(&self, request: &mut Request) -> Result<(), ServerError> {
+        if self.view.version < ClusterVersion::SIXTH {
+            if request.needs_queries() {
+                return Err(ServerError::NotFinalized { needed: ClusterVersion::SIXTH.0, active: self.view.version.0 });
+            }
+            request.omit_counts();
+        }
+        Ok(())
     }
 
     /// Replies to a client, or to the peer that forwarded the client's request.

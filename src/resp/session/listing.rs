@@ -90,14 +90,9 @@ impl Listing {
                     let Some((partition, after)) = self.pager.next_request() else { break };
                     let prefix = self.prefix.clone();
                     self.requested_pages += 1;
-                    return Some(Request::ListKeys(ListKeys {
-                        partition,
-                        prefix,
-                        after,
-                        limit: MAX_PAGE_LIMIT,
-                        with_values: false,
-                        options: RequestOptions { strict: self.goal == Goal::Delete, ..RequestOptions::default() },
-                    }));
+                    let options = RequestOptions { strict: self.goal == Goal::Delete, ..RequestOptions::default() };
+                    let first = ListKeys::new(partition, prefix, MAX_PAGE_LIMIT);
+                    return Some(Request::ListKeys(ListKeys { after, options, ..first }));
                 }
             }
         }

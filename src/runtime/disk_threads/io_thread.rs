@@ -437,13 +437,7 @@ mod tests {
         submit(IoJob::Fetch(vec![Fetch { key: key.clone(), mode: LoadMode::Complete }]));
         assert!(matches!(next(), IoCompletion::Fetched { fetched, .. } if matches!(fetched[..], [(_, Ok(None))])));
 
-        let scan = Scan {
-            partition: Partition(3),
-            prefix: bytes::Bytes::new(),
-            leaves: LeafSet::ALL,
-            after: None,
-            mode: ScanMode::Digests { max: 10 },
-        };
+        let scan = Scan::new(Partition(3), ScanMode::Digests { max: 10 });
         let unflushed = vec![UnflushedKey { key, versions: Some(Arc::default()) }];
         submit(IoJob::Scan { id: ScanId(1), scan, unflushed });
         let IoCompletion::Scanned(scanned) = next() else { panic!("no page") };

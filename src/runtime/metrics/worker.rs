@@ -383,6 +383,7 @@ fn outcome_label(outcome: &Outcome) -> usize {
             | ServerError::OperationReused
             | ServerError::QuorumImpossible { .. }
             | ServerError::PreconditionFailed { .. }
+            | ServerError::ConditionFailed { .. }
             | ServerError::EditRejected(_)
             | ServerError::NotACounter { .. }
             | ServerError::ResultLost

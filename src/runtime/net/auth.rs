@@ -391,15 +391,7 @@ mod tests {
     }
 
     fn list(prefix: &'static str) -> Request {
-        let options = RequestOptions::default();
-        Request::ListKeys(ListKeys {
-            partition: Partition(0),
-            prefix: Bytes::from(prefix),
-            after: None,
-            limit: 1,
-            with_values: false,
-            options,
-        })
+        Request::ListKeys(ListKeys::new(Partition(0), Bytes::from(prefix), 1))
     }
 
     fn reason(result: Result<(), ServerError>) -> String {
@@ -439,7 +431,7 @@ mod tests {
         assert!(reason(check(Change::Delete, true)).contains("\"read\""));
         assert!(reason(check(Change::Add(0), false)).contains("\"read\""));
         let changes = vec![(b"guess"[..].into(), sloop_wire::message::FieldChange::Remove)];
-        let patch = sloop_wire::message::HashPatch { changes, clears_ttl: false, mode: WriteMode::Blind };
+        let patch = sloop_wire::message::HashPatch { changes, ..Default::default() };
         assert!(reason(check(Change::Patch(Box::new(patch)), false)).contains("\"read\""));
     }
 

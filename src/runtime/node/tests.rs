@@ -76,14 +76,7 @@ fn list(node: &Node, prefix: &'static str, limit: u16) -> Vec<Key> {
     let mut all = Vec::new();
     while pager.cursor().partition().is_some() {
         while let Some((partition, after)) = pager.next_request() {
-            let request = ListKeys {
-                partition,
-                prefix: prefix.into(),
-                after,
-                limit,
-                with_values: false,
-                options: RequestOptions::default(),
-            };
+            let request = ListKeys { after, ..ListKeys::new(partition, prefix.into(), limit) };
             match outcome(node, Request::ListKeys(request)) {
                 Ok(Reply::Keys(page)) => pager.on_result(partition, Ok::<_, ServerError>(page)),
                 other => panic!("{other:?}"),
@@ -105,14 +98,7 @@ fn concurrent_listing_pages_wait_instead_of_failing() {
         put(&node, &format!("{{tag}}{n}"), "v");
     }
     let partition = Ring::new(DEFAULT_PARTITIONS).partition(&key("{tag}"));
-    let page = ListKeys {
-        partition,
-        prefix: "{tag}".into(),
-        after: None,
-        limit: 1_000,
-        with_values: false,
-        options: RequestOptions::default(),
-    };
+    let page = ListKeys::new(partition, "{tag}".into(), 1_000);
     let outcomes = block_on(async {
         let mut pages = tokio::task::JoinSet::new();
         for _ in 0..4 * limits::MAX_SCANS_IN_FLIGHT {

@@ -568,7 +568,7 @@ fn merge_in_order(
     std::iter::from_fn(move || {
         let Some(next) = newer.peek() else { return older.next() };
         older.next_if(|old| old.key == next.key);
-        older.next_if(|old| scan.position(ring, &old.key) < scan.position(ring, &next.key)).or_else(|| newer.next())
+        older.next_if(|old| scan.order(ring, &old.key, &next.key).is_lt()).or_else(|| newer.next())
     })
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use sloop_replication::io::Scan;
+use sloop_replication::io::scan::Bounds;
 use sloop_replication::merkle::LeafIndex;
 use sloop_wire::ring::{Partition, Ring};
 
@@ -34,16 +35,22 @@ impl KeyOrder {
     ) -> impl Iterator<Item = Entry<'a>> + use<'a> {
         let keys = Keys { pages, slots, is_in_key_order: scan.is_in_key_order() };
         let mut rest = self.update(scan.partition, keys);
-        if let Some(after) = &scan.after {
-            let (leaf, after) = scan.position(ring, after);
-            rest = &rest[keys.count_before(rest, leaf, after.as_bytes())..];
-        }
         if keys.is_in_key_order {
-            rest = &rest[keys.count_before(rest, LeafIndex(0), &scan.prefix)..];
-            rest = &rest[..rest.partition_point(|&i| keys.entry(i).with_key(|key| key.starts_with(&scan.prefix)))];
+            let count_before = |key: &[u8]| keys.count_before(rest, LeafIndex(0), key);
+            rest = match scan.bounds(ring, LeafIndex(0)) {
+                Some(Bounds { start, end }) => {
+                    &rest[count_before(&start)..end.map_or(rest.len(), |it| count_before(&it))]
+                }
+                None => &[],
+            };
+        } else if let Some(after) = &scan.after {
+            rest = &rest[keys.count_before(rest, LeafIndex::of(ring, after), after.as_bytes())..];
         }
         let leaves = scan.leaves;
-        rest.iter().filter(move |&&i| leaves.contains(slots[i as usize].0)).map(move |&i| keys.entry(i))
+        scan.range
+            .in_order(rest.iter())
+            .filter(move |&&i| leaves.contains(slots[i as usize].0))
+            .map(move |&i| keys.entry(i))
     }
 
     /// Returns the sorted positions of all keys of a partition.
@@ -57,17 +64,16 @@ impl KeyOrder {
             let added = (sorted.len() as u32..count as u32).map(|i| (keys.sort_leaf(i), keys.entry(i).key(), i));
             let mut added: Vec<_> = added.collect();
             added.sort_unstable();
-            // Use binary search, because a linear merge would read every key that is already sorted.
-            let mut merged = Vec::with_capacity(count);
-            let mut rest = &sorted[..];
-            for (leaf, key, position) in added {
-                let lower = keys.count_before(rest, leaf, key.as_bytes());
-                merged.extend_from_slice(&rest[..lower]);
-                merged.push(position);
-                rest = &rest[lower..];
+            // Use binary search, because a linear merge would read every key that is already sorted. Merging from the
+            // back moves only the keys above the lowest new one, which are few if keys are written in ascending order.
+            let mut unmoved = sorted.len();
+            sorted.resize(count, 0);
+            for (index, (leaf, key, position)) in added.into_iter().enumerate().rev() {
+                let lower = keys.count_before(&sorted[..unmoved], leaf, key.as_bytes());
+                sorted.copy_within(lower..unmoved, lower + index + 1);
+                sorted[lower + index] = position;
+                unmoved = lower;
             }
-            merged.extend_from_slice(rest);
-            *sorted = merged;
         }
         sorted
     }
@@ -78,7 +84,7 @@ impl<'a> Keys<'a> {
         self.pages.entry(self.slots[position as usize].1)
     }
 
-    /// Returns the leaf by which a key sorts, as in [`Scan::position`].
+    /// Returns the leaf by which a key sorts, as in [`Scan::order`].
     fn sort_leaf(self, position: u32) -> LeafIndex {
         if self.is_in_key_order { LeafIndex(0) } else { self.slots[position as usize].0 }
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use sloop_replication::causality::entries::EncodedEntry;
 use sloop_replication::io::Scan;
 use sloop_replication::io::ingest::{Run, RunPosition};
+use sloop_replication::io::scan::Bounds;
 use sloop_replication::merkle::LeafIndex;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
@@ -55,35 +56,41 @@ impl Runs {
 
     /// Iterates over the entries that a scan covers, in its order. This is a k-way merge of the scan's leaves.
     pub(crate) fn scan<'a>(&'a self, ring: Ring, scan: &'a Scan) -> impl Iterator<Item = EncodedEntry<'a>> {
+        let front = move |leaf: LeafIndex, key: &'a [u8], index: usize| {
+            let rank = if scan.is_in_key_order() { LeafIndex(0) } else { leaf };
+            // The heap yields its greatest item, and only one of the two keys is set.
+            let (descending, ascending) = if scan.range.is_reverse() { (key, &[][..]) } else { (&[][..], key) };
+            (descending, Reverse((rank, ascending)), leaf, index)
+        };
         let mut leaves = Vec::new();
         let mut fronts = BinaryHeap::new();
         if self.contains(scan.partition) {
             for leaf in scan.leaves.iter() {
-                let mut entries = self.scan_leaf(ring, scan, leaf).peekable();
-                let rank = if scan.is_in_key_order() { LeafIndex(0) } else { leaf };
-                fronts.extend(entries.peek().map(|entry| Reverse((rank, entry.key, leaves.len()))));
+                let Some(bounds) = scan.bounds(ring, leaf) else { continue };
+                let mut entries = scan.range.in_order(self.in_leaf(scan.partition, leaf, bounds)).peekable();
+                fronts.extend(entries.peek().map(|entry| front(leaf, entry.key, leaves.len())));
                 leaves.push(entries);
             }
         }
         std::iter::from_fn(move || {
-            let Reverse((rank, _, index)) = fronts.pop()?;
+            let (.., leaf, index) = fronts.pop()?;
             let entry = leaves[index].next();
-            fronts.extend(leaves[index].peek().map(|next| Reverse((rank, next.key, index))));
+            fronts.extend(leaves[index].peek().map(|next| front(leaf, next.key, index)));
             entry
         })
     }
 
-    /// Iterates over the entries of one leaf that a scan covers.
-    fn scan_leaf<'a>(&'a self, ring: Ring, scan: &'a Scan, leaf: LeafIndex) -> impl Iterator<Item = EncodedEntry<'a>> {
-        let after = scan
-            .after
-            .as_ref()
-            .map(|after| (if scan.is_in_key_order() { leaf } else { LeafIndex::of(ring, after) }, after.as_bytes()));
-        let first = (leaf, &scan.prefix[..]);
-        self.iter_from(scan.partition, after.map_or(first, |after| after.max(first)))
-            .skip_while(move |(other, entry)| Some((*other, entry.key)) == after)
-            .take_while(move |(other, entry)| *other == leaf && entry.key.starts_with(&scan.prefix))
-            .map(|(_, entry)| entry)
+    /// Iterates over the entries of one leaf that are within `bounds`.
+    fn in_leaf(
+        &self,
+        partition: Partition,
+        leaf: LeafIndex,
+        Bounds { start, end }: Bounds,
+    ) -> impl DoubleEndedIterator<Item = EncodedEntry<'_>> {
+        let (end_leaf, end) = end.map_or((LeafIndex(leaf.0 + 1), Vec::new()), |end| (leaf, end));
+        let runs = self.runs_from(partition, (leaf, &start));
+        let runs = &runs[..runs.partition_point(|run| run.first() < (end_leaf, &end[..]))];
+        runs.iter().flat_map(move |run| run.between((leaf, &start), (end_leaf, &end)))
     }
 
     /// Returns the runs of a partition that have keys at or after `start`.

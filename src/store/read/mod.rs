@@ -40,7 +40,10 @@ pub trait ReadTree {
     fn value(&self, key: &[u8]) -> Result<Option<Self::Bytes>, Self::Error>;
 
     /// Iterates over the keys and values in a range that is not empty, in ascending order.
-    fn range(&self, range: Range<Vec<u8>>) -> impl Iterator<Item = Result<(Self::Bytes, Self::Bytes), Self::Error>>;
+    fn range(
+        &self,
+        range: Range<Vec<u8>>,
+    ) -> impl DoubleEndedIterator<Item = Result<(Self::Bytes, Self::Bytes), Self::Error>>;
 
     /// Returns the error for an entry whose key is invalid.
     fn invalid_entry(&self, cause: KeyspaceError) -> Self::Error;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sloop_replication::io::{Scan, ScanMode};
 use sloop_replication::limits::MIN_LARGE_SET_BYTES;
-use sloop_replication::merkle::{LeafDelta, LeafSet, key_digest};
+use sloop_replication::merkle::{LeafDelta, key_digest};
 
 use super::*;
 use crate::fixtures::{Encoded, TestShard, entries, key, ring, versions_of};
@@ -65,7 +65,7 @@ impl ReadTree for Tree {
         Ok(value)
     }
 
-    fn range(&self, range: Range<Vec<u8>>) -> impl Iterator<Item = Result<(Vec<u8>, Vec<u8>), Infallible>> {
+    fn range(&self, range: Range<Vec<u8>>) -> impl DoubleEndedIterator<Item = Result<(Vec<u8>, Vec<u8>), Infallible>> {
         let entries = self.entries.borrow().clone().into_iter();
         entries.filter(move |(key, _)| range.contains(key)).map(|(key, value)| Ok((key, self.count(&value))))
     }
@@ -111,7 +111,7 @@ fn only_pages_with_values_read_them() {
     let tree = Tree::with(&large);
     let scan = |mode| {
         let partition = ring().partition(&key("k"));
-        let scan = Scan { partition, prefix: "".into(), leaves: LeafSet::ALL, after: None, mode };
+        let scan = Scan::new(partition, mode);
         let Ok(page) = read_page(&tree, ring(), &scan, Vec::new(), &mut Readahead::default());
         (page, tree.bytes_read.take())
     };

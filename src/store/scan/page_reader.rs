@@ -28,11 +28,6 @@ pub(super) fn entry_bytes<B: AsRef<[u8]>>((key, value): &(B, B)) -> usize {
     key.as_ref().len() + value.as_ref().len()
 }
 
-/// Returns the lowest key that sorts after `key`.
-pub(super) fn successor(key: &[u8]) -> Vec<u8> {
-    [key, &[0]].concat()
-}
-
 /// Reads the entries for one page, and counts them.
 pub(super) struct PageReader<'a, T> {
     pub(super) tree: &'a T,
@@ -53,8 +48,9 @@ impl<'a, T: ReadTree> PageReader<'a, T> {
         ScanPage { read_bytes: self.bytes.get() as u64, has_undecodable: self.has_undecodable.get(), ..page }
     }
 
+    /// Iterates over a range of the tree, in the direction of the scan.
     pub(super) fn range(&self, range: Range<Vec<u8>>) -> impl Iterator<Item = Result<RawEntry<T>, T::Error>> {
-        self.tree.range(range).inspect(|entry| {
+        self.scan.range.in_order(self.tree.range(range)).inspect(|entry| {
             self.entries.set(self.entries.get() + 1);
             self.bytes.set(self.bytes.get() + entry.as_ref().map_or(0, entry_bytes));
         })
@@ -63,6 +59,21 @@ impl<'a, T: ReadTree> PageReader<'a, T> {
     pub(super) fn decode_key(&self, (key, value): RawEntry<T>) -> Result<(Key, T::Bytes), T::Error> {
         let key = PartitionKey::from_data_key(key.as_ref()).map_err(|cause| self.tree.invalid_entry(cause))?;
         Ok((key.key, value))
+    }
+
+    /// Merges ranges of the tree into the key order of the scan. It reads only one entry ahead in each.
+    pub(super) fn merge(&self, ranges: Vec<Range<Vec<u8>>>) -> impl Iterator<Item = Result<(Key, T::Bytes), T::Error>> {
+        let entries = |range| self.range(range).map(|entry| self.decode_key(entry?)).peekable();
+        let mut leaves = Vec::from_iter(ranges.into_iter().map(entries));
+        std::iter::from_fn(move || {
+            // An error comes first.
+            let fronts = leaves.iter_mut().enumerate().filter_map(|(index, leaf)| Some((index, leaf.peek()?)));
+            let (index, _) = fronts.min_by(|(_, a), (_, b)| match (a, b) {
+                (Ok((a, _)), Ok((b, _))) => self.scan.range.order(a, b),
+                _ => a.is_ok().cmp(&b.is_ok()),
+            })?;
+            leaves[index].next()
+        })
     }
 
     /// Adds a stored entry to the page. Reads the values of a large key only if the page includes them.
@@ -94,8 +105,7 @@ impl<'a, T: ReadTree> PageReader<'a, T> {
         let mut newer = newer.into_iter().peekable();
         for entry in stored {
             let (key, value) = entry?;
-            let position = self.scan.position(self.ring, &key);
-            while let Some(before) = newer.next_if(|before| self.scan.position(self.ring, &before.key) < position) {
+            while let Some(before) = newer.next_if(|before| self.scan.order(self.ring, &before.key, &key).is_lt()) {
                 if scanner.push(before.key, before.versions).is_break() {
                     return Ok(scanner.finish());
                 }

@@ -12,9 +12,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use sloop_replication::io::Scan;
+use sloop_replication::io::scan::successor;
 use sloop_wire::types::Key;
 
-use super::page_reader::{PageReader, RawEntry, entry_bytes, successor};
+use super::page_reader::{PageReader, RawEntry, entry_bytes};
 use crate::read::{ReadTree, TreeRevision};
 
 /// The cost of a seek, which reads a block of every overlapping table, in bytes of a sequential read. This much of a

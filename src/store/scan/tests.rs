@@ -12,6 +12,7 @@ use sloop_replication::io::scan::Scanner;
 use sloop_replication::merkle::LeafSet;
 use sloop_replication::peer::List;
 use sloop_wire::DecodeError;
+use sloop_wire::message::KeyRange;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
@@ -62,7 +63,7 @@ impl ReadTree for CountingTree {
         Ok(self.entries.get(key).cloned())
     }
 
-    fn range(&self, range: Range<Vec<u8>>) -> impl Iterator<Item = Result<(Bytes, Bytes), Infallible>> {
+    fn range(&self, range: Range<Vec<u8>>) -> impl DoubleEndedIterator<Item = Result<(Bytes, Bytes), Infallible>> {
         self.seeks.set(self.seeks.get() + 1);
         self.entries.range(range).map(|(key, value)| Ok((Bytes::copy_from_slice(key), value.clone())))
     }
@@ -82,12 +83,12 @@ fn numbered(prefix: &str, count: usize, value_bytes: usize) -> Data {
 }
 
 fn listing(ring: Ring, partition: Partition, prefix: &'static str, limit: u16) -> Scan {
-    List { partition, prefix: prefix.into(), after: None, limit }.scan(ring)
+    List { partition, prefix: prefix.into(), range: KeyRange::default(), after: None, limit }.scan(ring)
 }
 
 fn digests(leaves: LeafSet) -> Scan {
     let mode = ScanMode::Digests { max: usize::MAX };
-    Scan { partition: Partition(0), prefix: Bytes::new(), leaves, after: None, mode }
+    Scan { leaves, ..Scan::new(Partition(0), mode) }
 }
 
 #[test]
@@ -185,6 +186,29 @@ fn listing_within_hash_tag_reads_one_range() {
     }
 }
 
+#[test]
+fn page_of_range_reads_only_its_own_keys() {
+    let data = numbered("{tag}", 5_000, 1);
+    for partitions in [1_024, 32_768] {
+        let ring = Ring::new(partitions);
+        let tree = CountingTree::new(ring, &data);
+        let entry_bytes = tree.entries.iter().map(|(key, value)| key.len() + value.len()).max().unwrap();
+        let all = listing(ring, ring.partition(&key("{tag}")), "{tag}", 10);
+        for (start, end, is_reverse, expected) in [
+            ("", "", true, Vec::from_iter((4_990..5_000).rev())),
+            ("{tag}01000", "{tag}04000", true, Vec::from_iter((3_990..4_000).rev())),
+            ("{tag}01000", "{tag}01003", false, Vec::from_iter(1_000..1_003)),
+            ("{tag}02", "{tag}01", true, Vec::new()),
+        ] {
+            let range = KeyRange::new(start.into(), end.into(), is_reverse);
+            let (page, _) = tree.page(ring, &Scan { range, ..all.clone() });
+            let expected = expected.into_iter().map(|n| key(&format!("{{tag}}{n:05}")));
+            assert!(page.entries.iter().map(|(key, _)| key.clone()).eq(expected), "{start} to {end}");
+            assert!(page.read_bytes as usize <= (11 + all.leaves.iter().count()) * entry_bytes, "{}", page.read_bytes);
+        }
+    }
+}
+
 /// Returns sizes that are either tiny, or large enough that skipping two values costs more than a seek.
 fn value_bytes() -> impl Strategy<Value = usize> {
     prop_oneof![0..9_usize, 9_000..9_009_usize]
@@ -224,6 +248,7 @@ proptest! {
         prefix in "(\\{t\\})?[a-c]?",
         leaves in prop_oneof![Just(u64::MAX), any::<u64>()],
         mode in mode(),
+        range in prop::option::of(("(\\{t\\})?[a-c]{0,2}", "(\\{t\\})?[a-c]{0,2}", any::<bool>())),
     ) {
         let mut data: Data = stored.iter().map(|(name, bytes)| (key(name), with_value(&vec![1; *bytes]))).collect();
         let tree = CountingTree::new(RING, &data);
@@ -235,7 +260,10 @@ proptest! {
             newer.push(UnflushedKey { key: key(&name), versions });
         }
         let mut scan = Scan { prefix: prefix.into(), mode, ..digests(LeafSet(leaves)) };
-        newer.sort_by(|a, b| scan.position(RING, &a.key).cmp(&scan.position(RING, &b.key)));
+        if let Some((start, end, is_reverse)) = range && scan.is_in_key_order() {
+            scan.range = KeyRange::new(start.into(), end.into(), is_reverse);
+        }
+        newer.sort_by(|a, b| scan.order(RING, &a.key, &b.key));
         loop {
             newer.retain(|unflushed| scan.covers(RING, &unflushed.key));
             let Ok(page) = read_page(&tree, RING, &scan, newer.clone(), &mut tree.readahead.borrow_mut());

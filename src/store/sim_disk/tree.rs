@@ -278,7 +278,7 @@ impl ReadTree for SimLsm {
         Ok(self.entries.get(key).cloned())
     }
 
-    fn range(&self, range: Range<Vec<u8>>) -> impl Iterator<Item = Result<(Bytes, Bytes), Unreadable>> {
+    fn range(&self, range: Range<Vec<u8>>) -> impl DoubleEndedIterator<Item = Result<(Bytes, Bytes), Unreadable>> {
         self.entries.range(range).map(|(key, value)| Ok((Bytes::copy_from_slice(key), value.clone())))
     }
 

@@ -85,14 +85,7 @@ pub(super) fn random_request(world: &mut World, client: usize, timeout: Duration
     match env.rng.below(10) {
         0 if env.config.has_lister => {
             let partition = env.ring().partition(&key);
-            Request::ListKeys(ListKeys {
-                partition,
-                prefix: "".into(),
-                after: None,
-                limit: 100,
-                with_values: false,
-                options,
-            })
+            Request::ListKeys(ListKeys { options, ..ListKeys::new(partition, "".into(), 100) })
         }
         0..4 => Request::Get(Get { key, options, after: None }),
         4 => Request::Delete(Delete { key, mode, operation: None, options }),

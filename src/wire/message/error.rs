@@ -1,7 +1,10 @@
 //! The errors that a node returns to clients. Their messages are sent over the wire along with their codes.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
+use super::condition::FoundFields;
 use super::edit::EditError;
 use super::refusal::Refusal;
 use crate::limits::{MAX_OPERATION_LEAD, RETRY_AFTER};
@@ -57,6 +60,10 @@ pub enum ServerError {
     /// context, or empty if it does not fit into the response to a batch.
     #[error("{}", precondition_message(*precondition))]
     PreconditionFailed { precondition: Precondition, context: Bytes },
+    /// The condition of a patch does not hold for the key's fields. Nothing was written. `fields` has those that the
+    /// condition names and that exist. It is `None` if they take more than 64 KiB, or in a repeat more than 1 KiB.
+    #[error("nothing was written, because the condition does not hold for the key's fields")]
+    ConditionFailed { context: Bytes, fields: Option<Arc<FoundFields>> },
     /// An edit cannot be applied to the key's current value. Nothing was written.
     #[error(transparent)]
     EditRejected(#[from] EditError),
@@ -186,6 +193,11 @@ impl ServerError {
         ServerError::NotACounter { reason }
     }
 
+    /// Whether a conditional write has found that its precondition, or its condition on fields, does not hold.
+    pub fn is_unmet_condition(&self) -> bool {
+        matches!(self, ServerError::PreconditionFailed { .. } | ServerError::ConditionFailed { .. })
+    }
+
     /// Whether this node wrote nothing, but another node may accept the same write.
     pub fn is_node_local(&self) -> bool {
         matches!(
@@ -223,6 +235,7 @@ impl ServerError {
         matches!(
             self,
             ServerError::PreconditionFailed { .. }
+                | ServerError::ConditionFailed { .. }
                 | ServerError::NoMajority { .. }
                 | ServerError::ClocksDisagree
                 | ServerError::LeaseFromFuture { .. }

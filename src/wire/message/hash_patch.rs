@@ -1,20 +1,25 @@
 //! Patches of a linearizable key, whose fields are a [`hash`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+use bytes::Bytes;
 
 use super::hash::{self, Hash};
 use super::patch::{check_distinct, check_ttl_change, digest_changes};
 use super::{
-    Change, Edit, EditError, Expiry, FieldChange, Patch, PatchTtl, ReadResult, Request, ServerError, VersionLimit,
-    WriteMode, context_revision, linearizable, malformed, write_digest,
+    Change, Condition, Edit, EditError, Expiry, FieldChange, FoundFields, Patch, PatchTtl, ReadResult, Request,
+    ServerError, VersionLimit, WriteMode, WriteResult, context_revision, linearizable, malformed, write_digest,
 };
 use crate::limits::{MAX_HASH_FIELDS, MAX_VALUE_BYTES};
 use crate::types::{Value, WallTime};
 
+/// The fields that a patch has added to, each with its new number, sorted by name.
+pub type Counts = Box<[(Arc<[u8]>, i64)]>;
+
 /// Changes some fields of a linearizable key atomically, by the rules of Redis. The reply is that of a put, or that of
 /// a delete if no field is left.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct HashPatch {
     /// Up to [`MAX_HASH_FIELDS`] changes, each with a different name. New fields are appended in this order.
     pub changes: Vec<(Arc<[u8]>, FieldChange)>,
@@ -22,10 +27,16 @@ pub struct HashPatch {
     pub clears_ttl: bool,
     /// The condition, as for a put that does not wait.
     pub mode: WriteMode,
+    /// A condition on the fields, which must hold too.
+    pub condition: Option<Condition>,
+    /// Whether all fields that the patch does not set or add to are removed.
+    pub replaces: bool,
+    /// Asks for [`WriteResult::counts`]. An attempt is a retry of another regardless of this.
+    pub returns_counts: bool,
 }
 
 impl HashPatch {
-    /// Returns the value of a key after the changes, or `None` if it has no field left.
+    /// Returns the value of a key after the changes, or `None` if it has no field left. It ignores the conditions.
     ///
     /// # Errors
     /// [`EditError`] if the value is not a hash, an add fails, or the hash would exceed a limit.
@@ -47,19 +58,57 @@ impl HashPatch {
                 FieldChange::Remove => removed.push(name),
             }
         }
+        if self.replaces {
+            fields.clear();
+        }
         hash::remove(&mut fields, removed.into_iter());
         hash::set(&mut fields, &Vec::from_iter(values.iter().map(|(name, value)| [*name, &value[..]])));
         if fields.is_empty() { Ok(None) } else { hash::encode(&fields).map(Some) }
     }
 
-    /// Returns the total size of the names, values and amounts in bytes.
+    /// Returns the fields of a key that the condition names, if it does not hold for them.
+    ///
+    /// # Errors
+    /// [`EditError::NotAHash`].
+    pub fn unmet_condition(&self, value: Option<&Value>) -> Result<Option<FoundFields>, EditError> {
+        let Some(condition) = &self.condition else { return Ok(None) };
+        let found = find_fields(value, condition.tests().map(|test| &*test.name).collect())?;
+        Ok((!condition.holds(&found)).then_some(found))
+    }
+
+    /// Returns the names and amounts of the adds, sorted by name.
+    pub fn adds(&self) -> Vec<(&Arc<[u8]>, i64)> {
+        let mut adds = Vec::new();
+        for (name, change) in &self.changes {
+            if let FieldChange::Add(amount) = change {
+                adds.push((name, *amount));
+            }
+        }
+        adds.sort_unstable();
+        adds
+    }
+
+    /// Returns the numbers that the [adds](HashPatch::adds) would leave in a key, in their order.
+    ///
+    /// # Errors
+    /// [`EditError`] if the value is not a hash, or an add fails.
+    pub fn sums(&self, value: Option<&Value>) -> Result<Vec<i64>, EditError> {
+        let adds = self.adds();
+        let found = find_fields(value, adds.iter().map(|(name, _)| &name[..]).collect())?;
+        adds.iter().map(|(name, amount)| hash::add(found.get(&name[..]).map(|number| &number[..]), *amount)).collect()
+    }
+
+    /// Returns the total size of the names, values, amounts and operands in bytes.
     pub fn bytes(&self) -> usize {
-        self.changes.iter().map(|(name, change)| name.len() + change.bytes()).sum()
+        let changes: usize = self.changes.iter().map(|(name, change)| name.len() + change.bytes()).sum();
+        changes + self.condition.as_ref().map_or(0, Condition::bytes)
     }
 
     pub(super) fn digest(&self) -> u64 {
         let changes = digest_changes(self.changes.iter().map(|(name, change)| (&**name, change)), None);
-        let parts = [changes, self.clears_ttl.into(), write_digest(None, &self.mode, None)];
+        let changes = changes.wrapping_add(self.condition.as_ref().map_or(0, Condition::digest));
+        let flags = u64::from(self.clears_ttl) | (u64::from(self.replaces) << 1);
+        let parts = [changes, flags, write_digest(None, &self.mode, None)];
         seahash::hash(parts.map(u64::to_le_bytes).as_flattened())
     }
 
@@ -74,8 +123,23 @@ impl HashPatch {
             return Err(VersionLimit::FieldBytes { bytes: self.bytes(), max: MAX_VALUE_BYTES }.into());
         }
         check_distinct(self.changes.iter().map(|(name, _)| &**name))?;
-        check_ttl_change(!self.changes.is_empty(), self.clears_ttl, expiry)
+        self.condition.as_ref().map_or(Ok(()), Condition::validate)?;
+        check_ttl_change(!self.changes.is_empty() || self.replaces, self.clears_ttl, expiry)
     }
+}
+
+/// Returns the fields of a key that have these names. They share the value's buffer.
+fn find_fields(value: Option<&Value>, mut names: BTreeSet<&[u8]>) -> Result<FoundFields, EditError> {
+    let mut found = FoundFields::new();
+    let Some(value) = value else { return Ok(found) };
+    let (count, mut input) = hash::split_header(value).ok_or(EditError::NotAHash)?;
+    for _ in 0..count {
+        let [name, field] = hash::take_field(&mut input).ok_or(EditError::NotAHash)?;
+        if names.remove(name) {
+            found.insert(value.bytes().slice_ref(name), value.bytes().slice_ref(field));
+        }
+    }
+    if input.is_empty() { Ok(found) } else { Err(EditError::NotAHash) }
 }
 
 impl Patch {
@@ -85,9 +149,11 @@ impl Patch {
     /// [`ServerError::WrongKeyKind`] if an ordinary key gets a context or a condition.
     pub fn into_request(self, mode: WriteMode) -> Result<Request, ServerError> {
         if self.key.is_linearizable() {
+            let returns_counts = self.adds();
             let Patch { key, changes, ttl, operation, options, .. } = self;
             let changes = changes.into_iter().map(|(name, change)| (name.into(), change)).collect();
-            let patch = Box::new(HashPatch { changes, clears_ttl: ttl == PatchTtl::Clear, mode });
+            let clears_ttl = ttl == PatchTtl::Clear;
+            let patch = Box::new(HashPatch { changes, clears_ttl, mode, returns_counts, ..HashPatch::default() });
             Ok(Request::Edit(Edit { operation, options, ..Edit::new(key, Change::Patch(patch)) }))
         } else if mode == WriteMode::Blind {
             Ok(Request::Patch(self))
@@ -102,6 +168,60 @@ impl Request {
     #[inline]
     pub fn hash_patch(&self) -> Option<&HashPatch> {
         if let Request::Edit(Edit { change: Change::Patch(patch), .. }) = self { Some(patch) } else { None }
+    }
+
+    /// Makes a request from [`Patch::into_request`] depend on a condition, or replace all fields.
+    ///
+    /// # Errors
+    /// [`ServerError::WrongKeyKind`] if an ordinary key gets either.
+    pub fn with_condition(mut self, condition: Option<Condition>, replaces: bool) -> Result<Request, ServerError> {
+        match &mut self {
+            Request::Edit(Edit { change: Change::Patch(patch), .. }) => {
+                patch.condition = condition;
+                patch.replaces = replaces;
+            }
+            Request::Patch(patch) if condition.is_some() || replaces => {
+                return Err(linearizable::needs_linearizable_key(&patch.key));
+            }
+            _ => {}
+        }
+        Ok(self)
+    }
+
+    /// Returns whether a node without [`Features::QUERIES`](crate::handshake::Features::QUERIES) cannot decode the
+    /// request, even [without counts](Request::omit_counts).
+    pub fn needs_queries(&self) -> bool {
+        let mut patches = self.parts().iter().filter_map(Request::hash_patch);
+        matches!(self, Request::ListKeys(keys) if !keys.range.is_default())
+            || patches.any(|patch| patch.condition.is_some() || patch.replaces)
+    }
+
+    /// Stops the request and its parts from asking for counts.
+    pub fn omit_counts(&mut self) {
+        match self {
+            Request::Edit(Edit { change: Change::Patch(patch), .. }) => patch.returns_counts = false,
+            Request::Group(group) => {
+                for part in &mut group.requests {
+                    part.omit_counts();
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+impl WriteResult {
+    /// Returns the new number of a field that the patch of a linearizable key has added to.
+    pub fn count(&self, name: impl AsRef<[u8]>) -> Option<i64> {
+        self.counts.iter().find(|(other, _)| **other == *name.as_ref()).map(|(_, count)| *count)
+    }
+}
+
+impl ServerError {
+    /// Returns the value that a failed condition has found in a field, or `None` if the field is missing or unknown.
+    pub fn field(&self, name: impl AsRef<[u8]>) -> Option<&Bytes> {
+        let ServerError::ConditionFailed { fields, .. } = self else { return None };
+        fields.as_ref()?.get(name.as_ref())
     }
 }
 
@@ -130,7 +250,7 @@ mod tests {
 
     fn patch(changes: impl IntoIterator<Item = (impl AsRef<[u8]>, FieldChange)>) -> HashPatch {
         let changes = changes.into_iter().map(|(name, change)| (name.as_ref().into(), change)).collect();
-        HashPatch { changes, clears_ttl: false, mode: WriteMode::Blind }
+        HashPatch { changes, ..HashPatch::default() }
     }
 
     fn set(text: &'static str) -> FieldChange {
@@ -146,6 +266,16 @@ mod tests {
     }
 
     #[test]
+    fn replace_keeps_only_what_the_patch_names() {
+        let before = patch([("old", set("v")), ("n", set("4"))]).apply(None).unwrap();
+        let replace = HashPatch { replaces: true, ..patch([("new", set("v")), ("n", FieldChange::Add(1))]) };
+        assert_eq!(replace.apply(before.as_ref()), patch([("new", set("v")), ("n", set("5"))]).apply(None));
+        assert_eq!(replace.sums(before.as_ref()), Ok(vec![5]));
+        let delete = HashPatch { replaces: true, ..HashPatch::default() };
+        assert_eq!((delete.validate(None), delete.apply(before.as_ref())), (Ok(()), Ok(None)));
+    }
+
+    #[test]
     fn digest_covers_everything_but_the_order() {
         let first = patch([("a", set("1")), ("b", FieldChange::Add(1))]);
         assert_eq!(first.digest(), patch([("b", FieldChange::Add(1)), ("a", set("1"))]).digest());
@@ -153,6 +283,8 @@ mod tests {
             patch([("a", set("1")), ("b", FieldChange::Add(2))]),
             HashPatch { clears_ttl: true, ..first.clone() },
             HashPatch { mode: WriteMode::Present, ..first.clone() },
+            HashPatch { replaces: true, ..first.clone() },
+            HashPatch { condition: Some(Condition::field("a").exists()), ..first.clone() },
         ] {
             assert_ne!(first.digest(), other.digest(), "{other:?}");
         }

@@ -57,9 +57,12 @@ impl WriteResult {
 }
 
 impl ServerError {
-    /// Returns the revision of the linearizable key whose precondition has failed, which is 0 if it has no value.
+    /// Returns the revision of the linearizable key whose condition has failed, which is 0 if it has no value.
     pub fn revision(&self) -> Option<u64> {
-        let ServerError::PreconditionFailed { context, .. } = self else { return None };
+        let (ServerError::PreconditionFailed { context, .. } | ServerError::ConditionFailed { context, .. }) = self
+        else {
+            return None;
+        };
         context_revision(context)
     }
 }

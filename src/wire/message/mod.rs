@@ -1,6 +1,7 @@
 //! Client requests and their responses. [`request`](crate::request) and [`response`](crate::response) encode them.
 
 mod changes;
+mod condition;
 mod copy;
 mod edit;
 mod error;
@@ -11,6 +12,7 @@ mod linearizable;
 mod options;
 mod patch;
 mod program;
+mod range;
 mod refusal;
 mod replies;
 mod requests;
@@ -18,15 +20,17 @@ mod ring_map;
 mod write_mode;
 
 pub use changes::{CatchUpStatus, ChangedKeys, ListChanges};
+pub use condition::{Comparison, Condition, ConditionField, FieldTest, FoundFields, Operand, Predicate};
 pub use copy::{KeyCopy, SavedValue};
 pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition, parse_integer};
 pub use error::{ContextError, Precondition, ServerError, VersionLimit, describe_failed_write};
 pub use group::{Group, Watch};
-pub use hash_patch::HashPatch;
+pub use hash_patch::{Counts, HashPatch};
 pub use linearizable::{OperationNumber, context_revision, revision_context};
 pub use options::{Expiry, RequestOptions, SendTime};
 pub use patch::{Field, FieldChange, Patch, PatchTtl};
 pub use program::{ApplyRequest, Interpreter, Program, ProgramEffect};
+pub use range::KeyRange;
 pub use refusal::Refusal;
 pub use replies::{
     ClientResponse, NodeInfo, Outcome, Page, QuorumReport, ReadResult, Reply, Sibling, VersionInfo, VersionList,

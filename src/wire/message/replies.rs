@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{ChangedKeys, EditResult, Field, RingMap, ServerError, parse_integer};
+use super::{ChangedKeys, Counts, EditResult, Field, RingMap, ServerError, parse_integer};
 #[cfg(doc)]
 use super::{ClientRequest, Get, Group, ListKeys, Request, RequestOptions};
 use crate::types::{ClusterId, CoreId, Dot, DotList, Key, OperationId, Value, WallTime};
@@ -133,6 +133,9 @@ pub struct WriteResult {
     /// Whether the write was sent more than once, so that another attempt may create a second version. `superseded` may
     /// then omit versions, and the value can return as a sibling (docs/concepts/guarantees.md).
     pub incomplete: bool,
+    /// The fields that the patch of a linearizable key has added to, with their new numbers: see
+    /// [`WriteResult::count`]. Empty until the cluster's upgrade from sloop 0.5 is finalized.
+    pub counts: Counts,
     /// The quorum that the write achieved.
     pub quorum: QuorumReport,
 }
@@ -171,7 +174,7 @@ pub struct VersionInfo {
 /// One page of a listing.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Page {
-    /// The keys, in byte order.
+    /// The keys, in byte order or, for a reverse range, its opposite.
     pub keys: Vec<Key>,
     /// For some of the keys, in the same order, what a get with the listing's quorum would have returned. A key has no
     /// such result if it is large or its replicas differ, or unless [`ListKeys::with_values`] is set.
@@ -228,6 +231,17 @@ impl ReadResult {
             }
         }
         fields
+    }
+}
+
+impl Page {
+    /// Returns the keys, each with its result if the page has one.
+    pub fn into_entries(self) -> impl Iterator<Item = (Key, Option<ReadResult>)> {
+        let mut reads = self.reads.into_iter().peekable();
+        self.keys.into_iter().map(move |key| {
+            let read = reads.next_if(|(other, _)| *other == key).map(|(_, read)| read);
+            (key, read)
+        })
     }
 }
 

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::options::check_ttl;
 use super::{
-    Change, Edit, Expiry, Group, ListChanges, Patch, Program, ProgramEffect, RequestOptions, ServerError, WriteMode,
-    linearizable, malformed,
+    Change, Edit, Expiry, Group, KeyRange, ListChanges, Patch, Program, ProgramEffect, RequestOptions, ServerError,
+    WriteMode, linearizable, malformed,
 };
 #[cfg(doc)]
 use super::{ClientResponse, Page, RingMap, SendTime};
@@ -116,7 +116,9 @@ pub struct ListKeys {
     pub partition: Partition,
     /// Only keys that start with this prefix are listed.
     pub prefix: Bytes,
-    /// The [`Page::next`] of the previous page; the listing continues after this key.
+    /// The bounds and the direction. Unless they are the default, the prefix needs a hash tag.
+    pub range: KeyRange,
+    /// The [`Page::next`] of the previous page; the listing continues after this key, in its direction.
     pub after: Option<Key>,
     /// Maximum number of keys on the page, from 1 to [`MAX_PAGE_KEYS`].
     pub limit: u16,
@@ -124,6 +126,21 @@ pub struct ListKeys {
     pub with_values: bool,
     /// Quorum and timeout.
     pub options: RequestOptions,
+}
+
+impl ListKeys {
+    /// Creates the request for a first page without values, with the cluster's default options.
+    pub fn new(partition: Partition, prefix: Bytes, limit: u16) -> ListKeys {
+        let (range, options) = Default::default();
+        ListKeys { partition, prefix, range, after: None, limit, with_values: false, options }
+    }
+
+    /// Returns the get that reads a key which was listed without its value.
+    pub fn get(&self, key: Key) -> Get {
+        let quorum = if key.is_linearizable() { 0 } else { self.options.quorum };
+        let options = RequestOptions { quorum, timeout_ms: self.options.timeout_ms, ..RequestOptions::default() };
+        Get { key, options, after: None }
+    }
 }
 
 impl ClientRequest {
@@ -204,6 +221,7 @@ impl Request {
             (Request::ListKeys(ListKeys { limit, .. }), _) if !(1..=MAX_PAGE_KEYS).contains(&usize::from(*limit)) => {
                 Err(malformed(format!("the limit of a page must be 1 to {MAX_PAGE_KEYS} keys, not {limit}")))
             }
+            (Request::ListKeys(keys), _) => keys.range.validate(&keys.prefix),
             _ => Ok(()),
         }
     }

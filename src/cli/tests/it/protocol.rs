@@ -92,14 +92,7 @@ fn delete(name: &str, mode: WriteMode, options: RequestOptions) -> Request {
 }
 
 fn keys(limit: u16, options: RequestOptions) -> Request {
-    Request::ListKeys(ListKeys {
-        partition: Partition(0),
-        prefix: Bytes::new(),
-        after: None,
-        limit,
-        with_values: false,
-        options,
-    })
+    Request::ListKeys(ListKeys { options, ..ListKeys::new(Partition(0), Bytes::new(), limit) })
 }
 
 fn expiring(expiry: Expiry) -> RequestOptions {

@@ -29,6 +29,7 @@
 //! 0x38  changes   partition u16, prefix, flags u8 (1 from), [position], max_bytes u32
 //! 0x39  gather    partition u16, barrier u64, topology u64, flags u8 (1 from replicas too)
 //! 0x3a  counted   as compare
+//! 0x3f  range     as list, then start, end, flags u8 (as in client request 0x12)
 //!
 //! kind  response  body
 //! 0xa0  stored

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 use sloop_wire::codec::{Reader, Result, flag, put_key, put_list, put_option, unknown_tag};
 use sloop_wire::frame::{CorrelationId, Frame, put_frame};
-use sloop_wire::message::OperationNumber;
-use sloop_wire::request::{get_range, get_request, put_range, put_request};
+use sloop_wire::message::{KeyRange, OperationNumber};
+use sloop_wire::request::{get_listing, get_range, get_request, put_listing, put_range, put_request};
 use sloop_wire::ring_map::{get_layout_id, put_layout_id};
 use sloop_wire::types::{NodeId, WallTime};
 
@@ -43,6 +43,7 @@ const COUNT_HINTS: u8 = 0x37;
 const CHANGES: u8 = 0x38;
 const GATHER: u8 = 0x39;
 const COUNTED: u8 = 0x3a;
+const RANGE: u8 = 0x3f;
 
 const READS_USE_LAYOUT: u8 = 1;
 const IS_RESTRICTED: u8 = 2;
@@ -131,7 +132,8 @@ fn request_kind(request: &PeerRequest) -> u8 {
         PeerRequest::CountHints { .. } => COUNT_HINTS,
         PeerRequest::Changes(..) => CHANGES,
         PeerRequest::Gather(_) => GATHER,
-        PeerRequest::List(_) => LIST,
+        PeerRequest::List(list) if list.range.is_default() => LIST,
+        PeerRequest::List(_) => RANGE,
         PeerRequest::Gc(_) => GC_REQUEST,
     }
 }
@@ -161,7 +163,10 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
                 out.put_u64_le(word);
             }
         }),
-        PeerRequest::List(list) => put_range(out, list.partition, &list.prefix, list.after.as_ref(), list.limit),
+        PeerRequest::List(list) => {
+            put_listing(out, list.partition, &list.prefix, list.after.as_ref(), list.limit);
+            put_range(out, &list.range);
+        }
         PeerRequest::Gc(gc) => put_gc_request(out, gc),
         PeerRequest::Vote(vote) => put_vote(out, vote),
         PeerRequest::Confirm(Confirm { key, epoch, digest }) => {
@@ -241,9 +246,10 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
         GATHER => PeerRequest::Gather(get_gather(body)?),
         RECOVER => PeerRequest::Recover(get_recover(body)?),
         GC_REQUEST => PeerRequest::Gc(Box::new(get_gc_request(body)?)),
-        LIST => {
-            let (partition, prefix, after, limit) = get_range(body)?;
-            PeerRequest::List(Box::new(List { partition, prefix, after, limit }))
+        kind @ (LIST | RANGE) => {
+            let (partition, prefix, after, limit) = get_listing(body)?;
+            let range = if kind == RANGE { get_range(body)? } else { KeyRange::default() };
+            PeerRequest::List(Box::new(List { partition, prefix, range, after, limit }))
         }
         kind => return Err(unknown_tag("request kind", kind)),
     };

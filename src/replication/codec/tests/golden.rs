@@ -275,12 +275,9 @@ fn requests() -> Vec<Sample> {
         options: RequestOptions { max_staleness_ms: None, ..options() },
     });
     let list = |after| ListKeys {
-        partition: Partition(484),
-        prefix: Bytes::from_static(b"cart:"),
         after,
-        limit: 100,
-        with_values: false,
         options: RequestOptions { max_staleness_ms: None, ..options() },
+        ..ListKeys::new(Partition(484), Bytes::from_static(b"cart:"), 100)
     };
     let keys = |after| Request::ListKeys(list(after));
     let edit = |change| Request::Edit(Edit::new(key("cart:17"), change));

@@ -6,6 +6,7 @@
 //! then rejects all operations of unknown writers up to that number. An opaque id has no number, so its result stays
 //! for the deduplication window, and the register rejects new ones while it has no room.
 
+mod patch;
 mod pipeline;
 
 use std::borrow::Cow;
@@ -25,6 +26,7 @@ use sloop_wire::response::{get_outcome, outcome_bytes, put_outcome};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 use smallvec::SmallVec;
 
+use self::patch::{condition_failed, decode_counts, evict_fields};
 use self::pipeline::decode_outcomes;
 use super::edit::{Edited, Stored, apply_edit};
 use super::writers::is_node_id;
@@ -38,7 +40,8 @@ use crate::ring::Uncertainty;
 const RETENTION: [(usize, Duration); 3] =
     [(16, DEDUP_WINDOW), (256, Duration::from_secs(60)), (1_024, Duration::from_secs(5))];
 
-/// Maximum size of a previous value that a result stores, in bytes. A retry cannot return a larger one.
+/// Maximum size of a previous value that a result stores, or of the fields of a failed condition, in bytes. A retry
+/// cannot return more.
 const MAX_PREVIOUS_BYTES: usize = 1_024;
 
 /// Maximum size of the results of opaque ids in one register. Each counts [`RESULT_BYTES`] and its previous value.
@@ -174,6 +177,7 @@ impl<'a> Batch<'a> {
                 _ if result.previous.take_if(|previous| previous.len() > MAX_PREVIOUS_BYTES).is_some() => {
                     result.verdict = Verdict::Lost;
                 }
+                _ if !result.is_applied() => drop(result.fields.take_if(|fields| fields.len() > MAX_PREVIOUS_BYTES)),
                 _ => {}
             }
             self.record(result);
@@ -209,9 +213,9 @@ impl<'a> Batch<'a> {
                 result.verdict = self.put(key, mode, None, options)?;
             }
             Request::Edit(Edit { key, change: change @ Change::Patch(patch), options, .. }) => {
-                result.verdict = match self.check_write(key, &patch.mode, options)? {
-                    Some(requested) => self.change(change, requested).0,
-                    None => Verdict::Rejected,
+                (result.verdict, result.fields) = match self.check_write(key, &patch.mode, options)? {
+                    Some(expiry) => self.patch(change, patch, expiry).unwrap_or_else(|it| (Verdict::Failed(it), None)),
+                    None => (Verdict::Rejected, None),
                 };
             }
             Request::Edit(edit) => self.edit(edit, result),
@@ -255,6 +259,7 @@ impl<'a> Batch<'a> {
         let mut register = Register { ballot, ..self.register.into_owned() };
         if self.is_changed {
             evict_results(&mut register, self.now, self.steady_for);
+            evict_fields(&mut register.results);
         }
         register.into_versions(counter, self.value, self.written_at, self.expires_at)
     }
@@ -344,11 +349,7 @@ impl<'a> Batch<'a> {
     ) -> Result<Option<Option<WallTime>>, ContextError> {
         let expected = mode.expected_revision(key)?;
         let Ok(expires_at) = self.resolve_lease(options, false, expected == Some(0)) else { return Ok(None) };
-        let holds = match expected {
-            Some(expected) => expected == self.visible_revision(),
-            None => self.value.is_some() || !matches!(mode, WriteMode::Present),
-        };
-        Ok(holds.then_some(expires_at))
+        Ok(mode_holds(mode, expected, self.visible_revision()).then_some(expires_at))
     }
 
     /// Applies an edit. Unless it is a program, one that succeeds is a write even if it changes nothing.
@@ -451,6 +452,15 @@ impl<'a> Batch<'a> {
     }
 }
 
+/// Returns whether a write's mode, which needs the `expected` revision, holds for a key with the `visible` one.
+#[inline]
+fn mode_holds(mode: &WriteMode, expected: Option<u64>, visible: u64) -> bool {
+    match expected {
+        Some(expected) => expected == visible,
+        None => visible != 0 || !matches!(mode, WriteMode::Present),
+    }
+}
+
 #[inline]
 fn read_result(key: &Key, sibling: Option<Sibling>) -> ReadResult {
     ReadResult {
@@ -494,7 +504,13 @@ fn reply(request: &Request, result: &OperationResult, is_repeated: bool) -> Outc
         }));
     };
     let context = revision_context(key, visible);
+    let (patch, fields) = (request.hash_patch(), result.fields.as_deref());
     if !applied {
+        if patch.is_some_and(|patch| patch.condition.is_some())
+            && mode_holds(mode, mode.expected_revision(key)?, visible)
+        {
+            return Err(condition_failed(context, fields));
+        }
         let precondition = match mode {
             WriteMode::Present => Precondition::Present,
             _ if mode.is_blind() => Precondition::Absent,
@@ -504,7 +520,8 @@ fn reply(request: &Request, result: &OperationResult, is_repeated: bool) -> Outc
     }
     let dot = dot_of(revision);
     let written_at = decided_at;
-    Ok(Reply::Write(WriteResult { dot, context, written_at, expires_at, deduplicated, ..WriteResult::default() }))
+    let counts = decode_counts(patch, fields);
+    Ok(Reply::Write(WriteResult { dot, context, written_at, expires_at, deduplicated, counts, ..Default::default() }))
 }
 
 /// Encodes the reply to a group, unless it is too large to store.

@@ -9,6 +9,7 @@
 //!         | GROUP u8, an outcome for each of the group's requests
 //!         | ERROR u8, error
 //! ```
+//! The value of a patch's outcome is its [counts](super::patch).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_wire::codec::{Reader, flag, put_varint};
@@ -22,6 +23,7 @@ use sloop_wire::request::request_bytes;
 use sloop_wire::response::outcome_bytes;
 use sloop_wire::types::{Value, WallTime};
 
+use super::patch::{decode_counts, encode_counts};
 use super::{Batch, dot_of, read_result};
 use crate::causality::OperationResult;
 
@@ -83,7 +85,7 @@ impl Batch<'_> {
             }
             if !is_stored {
                 stored.clear();
-                codec.put(&mut stored, request, &Err(ServerError::ResultLost));
+                Codec::default().put(&mut stored, request, &abridged(&outcome));
             }
             if part.is_applied() {
                 result.verdict = part.verdict;
@@ -108,6 +110,17 @@ impl Batch<'_> {
         self.clock_error.is_some()
             || (self.is_disk_full && !self.fits_reserve())
             || request.programs().next().and(self.interpreter).and_then(Interpreter::exceeded_limit).is_some()
+    }
+}
+
+/// Returns what a retry gets in place of an outcome that is too large to store.
+fn abridged(outcome: &Outcome) -> Outcome {
+    match outcome {
+        Ok(Reply::Write(written)) => Ok(Reply::Write(WriteResult { counts: Box::default(), ..written.clone() })),
+        Err(ServerError::ConditionFailed { context, .. }) => {
+            Err(ServerError::ConditionFailed { context: context.clone(), fields: None })
+        }
+        _ => Err(ServerError::ResultLost),
     }
 }
 
@@ -142,6 +155,7 @@ struct Codec {
 impl Codec {
     /// Appends the outcome of a request. Returns false if that takes `out` past [`MAX_STORED_BYTES`].
     fn put(&mut self, out: &mut BytesMut, request: &Request, outcome: &Outcome) -> bool {
+        let counts;
         let (kind, state, sum, value) = match outcome {
             Ok(Reply::Read(read)) => match read.siblings.first() {
                 Some(&Sibling { dot, written_at, expires_at, ref value, .. }) => {
@@ -151,7 +165,10 @@ impl Codec {
             },
             Ok(Reply::Write(written @ WriteResult { dot, written_at, expires_at, .. })) => {
                 let kind = if request.hash_patch().is_some() && written.revision() == 0 { EMPTIED } else { WRITE };
-                (kind, State { revision: dot.counter, written_at: *written_at, expires_at: *expires_at }, 0, None)
+                counts =
+                    encode_counts(written.counts.iter().map(|(_, count)| *count)).and_then(|it| Value::new(it).ok());
+                let state = State { revision: dot.counter, written_at: *written_at, expires_at: *expires_at };
+                (kind, state, 0, counts.as_ref())
             }
             &Ok(Reply::Edit(EditResult { applied, ref previous, sum, expires_at, revision, .. })) => {
                 let kind = if applied { APPLIED } else { NOT_APPLIED };
@@ -236,6 +253,7 @@ impl Codec {
                     written_at,
                     expires_at,
                     deduplicated,
+                    counts: decode_counts(request.hash_patch(), value.as_ref().map(Value::as_bytes)),
                     ..WriteResult::default()
                 })
             }

@@ -9,14 +9,7 @@ use crate::io::event::Event;
 use crate::limits::MAX_SCANS_IN_FLIGHT;
 
 fn keys(prefix: &'static str, after: Option<Key>, limit: u16) -> ListKeys {
-    ListKeys {
-        partition: Partition(3),
-        prefix: prefix.into(),
-        after,
-        limit,
-        with_values: false,
-        options: RequestOptions::default(),
-    }
+    ListKeys { after, ..ListKeys::new(Partition(3), prefix.into(), limit) }
 }
 
 impl Harness {

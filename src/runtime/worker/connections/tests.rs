@@ -329,8 +329,7 @@ fn token_permissions_apply_until_revoked() {
     node.connections.authenticator = current;
     let mut client = node.client_with_token("secret");
     let options = RequestOptions::default();
-    let list =
-        ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: 9, with_values: false, options };
+    let list = ListKeys { options, ..ListKeys::new(Partition(0), Bytes::new(), 9) };
     let ClientRequest::Single(own) = get() else { unreachable!("a get is one request") };
     let prefix = String::from_utf8(own.key().unwrap().as_bytes().to_vec()).unwrap();
     reload.send_replace(authenticator([grant("secret", "read", &[&prefix])]));

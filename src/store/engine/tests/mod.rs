@@ -1,6 +1,7 @@
 use sloop_replication::io::Hint;
 use sloop_replication::limits::DEDUP_WINDOW;
 use sloop_replication::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, LeafSet, PartitionSummary, key_digest};
+use sloop_wire::message::KeyRange;
 use sloop_wire::types::NodeId;
 
 use super::admission::{MAX_DELAY_PER_MIB, MAX_STARVED_FLUSH_DELAY, MAX_WRITE_DELAY};
@@ -94,10 +95,15 @@ fn scans_find_ingested_keys_without_entries() {
         for after in keys.iter().cloned().map(Some).chain([None]) {
             for (prefix, leaves) in [("", LeafSet::ALL), ("b", LeafSet::ALL), ("", LeafSet(0x0f0f_0f0f_0f0f_0f0f))] {
                 let (prefix, after, mode) = (prefix.into(), after.clone(), mode.clone());
-                let scan = Scan { partition: Partition(0), prefix, leaves, after, mode };
-                let mut expected: Vec<&Key> = keys.iter().filter(|key| scan.covers(ring(), key)).collect();
-                expected.sort_by_key(|key| scan.position(ring(), key));
-                assert!(engine.scan_unflushed(&scan).iter().map(|found| &found.key).eq(expected), "{scan:?}");
+                let mut scan = Scan { prefix, leaves, after, ..Scan::new(Partition(0), mode) };
+                for (start, end, is_reverse) in
+                    [("", "", false), ("a2", "b3", false), ("", "", true), ("a2", "b3", true)]
+                {
+                    scan.range = KeyRange::new(start.into(), end.into(), is_reverse && scan.is_in_key_order());
+                    let mut expected: Vec<&Key> = keys.iter().filter(|key| scan.covers(ring(), key)).collect();
+                    expected.sort_by(|a, b| scan.order(ring(), a, b));
+                    assert!(engine.scan_unflushed(&scan).iter().map(|found| &found.key).eq(expected), "{scan:?}");
+                }
             }
         }
     }
@@ -323,7 +329,7 @@ fn failed_wal_rejects_writes_but_serves_reads() {
 /// Returns a scan of all keys with this prefix, in one page.
 fn scan(partition: Partition, prefix: &'static str) -> Scan {
     let mode = ScanMode::Digests { max: usize::MAX };
-    Scan { partition, prefix: prefix.into(), leaves: LeafSet::ALL, after: None, mode }
+    Scan { prefix: prefix.into(), ..Scan::new(partition, mode) }
 }
 
 #[test]
@@ -339,6 +345,9 @@ fn scan_takes_one_page_of_unflushed_keys() {
         }
         let found: Vec<Key> = engine.scan_unflushed(&page).into_iter().map(|unflushed| unflushed.key).collect();
         assert_eq!(found, expected.map(|n| key(&name(n))));
+        let range = KeyRange::new(name(2).into(), name(20).into(), true);
+        let found = engine.scan_unflushed(&Scan { range, ..page.clone() }).into_iter().map(|unflushed| unflushed.key);
+        assert!(found.eq((2..10).rev().filter(|n| n % 3 <= first).take(4).map(|n| key(&name(n)))));
         engine.checkpoint();
         engine.next_flush(NOW);
     }

@@ -288,7 +288,7 @@ fn request_error(error: &ServerError) -> RequestError {
         ServerError::VersionLimit(_) => "sibling limit",
         ServerError::OperationReused => "operation reused",
         ServerError::QuorumImpossible { .. } => "quorum impossible",
-        ServerError::PreconditionFailed { .. } => "precondition failed",
+        ServerError::PreconditionFailed { .. } | ServerError::ConditionFailed { .. } => "precondition failed",
         ServerError::NoMajority { .. } => "no majority",
         ServerError::ClocksDisagree => "clocks disagree",
         ServerError::LeaseFromFuture { .. } => "lease from the future",

@@ -247,14 +247,7 @@ fn listings_do_not_starve_other_tokens() {
 
 fn flood_with_listings(cores: u16) {
     let node = start_with_cores(&NodeBuilder::new(), cores, &[]);
-    let keys = ListKeys {
-        partition: Partition(0),
-        prefix: Bytes::new(),
-        after: None,
-        limit: 1_000,
-        with_values: false,
-        options: options(),
-    };
+    let keys = ListKeys { options: options(), ..ListKeys::new(Partition(0), Bytes::new(), 1_000) };
     let page = ClientRequest::Single(Request::ListKeys(keys));
     run(async {
         let mut attacker = Connection::open(&node, "reader").await.unwrap();

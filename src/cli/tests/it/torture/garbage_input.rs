@@ -121,14 +121,7 @@ fn valid_frames(address: SocketAddr) -> Vec<Vec<u8>> {
     let delete = |name: &str, mode, operation| Request::Delete(Delete { key: key(name), mode, operation, options });
     let with_context = || WriteMode::Context(context.clone());
     let keys = |after: Option<Key>| {
-        Request::ListKeys(ListKeys {
-            partition: Partition(0),
-            prefix: Bytes::from("a"),
-            after,
-            limit: 10,
-            with_values: false,
-            options,
-        })
+        Request::ListKeys(ListKeys { after, options, ..ListKeys::new(Partition(0), Bytes::from("a"), 10) })
     };
     let singles = [
         get("a"),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use sloop_replication::causality::VersionSet;
 use sloop_replication::causality::deletion::QueuePage;
 use sloop_replication::changes::{LogBlock, LogPage, LogPosition, LogQuery};
-use sloop_replication::ids::RequestId;
+use sloop_replication::ids::{ClusterVersion, RequestId};
 use sloop_replication::io::arrival::Arrival;
 use sloop_replication::io::scan::Scanner;
 use sloop_replication::io::store::Uncached;
@@ -33,7 +33,9 @@ pub struct InMemoryShard {
 impl InMemoryShard {
     pub fn new(mut config: ShardConfig) -> InMemoryShard {
         // A node that does not know its cluster yet, in epoch 0, serves no linearizable keys.
-        Arc::make_mut(&mut config.view).epoch = 1;
+        let view = Arc::make_mut(&mut config.view);
+        view.epoch = 1;
+        view.version = ClusterVersion::LATEST;
         let shard = Shard::new(Instant(0), config);
         InMemoryShard { shard, data: BTreeMap::new(), changes: Vec::new(), requests: 0, responders: BTreeMap::new() }
     }

@@ -152,3 +152,21 @@ async fn retried_pipeline_of_patches_gets_its_replies() {
     assert!(results.iter().all(|written| written.deduplicated), "{results:?}");
     assert_eq!(client.get("=k").await.unwrap().fields()["n"], "5");
 }
+
+#[tokio::test]
+async fn conditional_patches_sell_exactly_the_stock() {
+    let (_node, client) = start_node().await;
+    client.patch("=item", Patch::new().set("left", "3").set("name", "hat")).await.unwrap();
+    let buy = Patch::new().add("left", -1).only_if(Condition::field("left").ge(1));
+    let results = client.patch_many((0..5).map(|_| ("=item", buy.clone()))).await;
+    let left = Vec::from_iter(results.iter().map(|result| match result {
+        Ok(sold) => sold.count("left").unwrap().to_string(),
+        Err(Error::Server(error)) => format!("only {:?}", error.field("left").unwrap()),
+        Err(other) => panic!("{other}"),
+    }));
+    assert_eq!(left, ["2", "1", "0", r#"only b"0""#, r#"only b"0""#]);
+
+    client.patch("=item", Patch::new().set("state", "gone").replace()).await.unwrap();
+    assert!(client.get("=item").await.unwrap().fields().into_keys().eq(["state"]));
+    assert!(matches!(client.patch("item", buy).await, Err(Error::Server(ServerError::WrongKeyKind { .. }))));
+}

@@ -106,3 +106,33 @@ async fn listed_values_equal_those_of_gets() {
     assert_eq!(with_values, 123);
     assert_eq!(without_values, ["large", "=large"].map(|key| Key::new(key).unwrap()).into());
 }
+
+#[tokio::test]
+async fn range_ends_at_its_limit_and_continues_from_its_cursor() {
+    let (_node, client) = start_node().await;
+    for prefix in ["{ann}/", "={ann}/"] {
+        let name = |n: usize| format!("{prefix}{n:03}");
+        // Every hundredth value is too large to arrive with its key.
+        let value = |n: usize| n.to_string().repeat(if n.is_multiple_of(100) { 40_000 } else { 1 });
+        client.put_many((0..300).map(|n| (name(n), value(n)))).await;
+        let range = || client.list(prefix).start(name(5)).end(name(290)).reverse();
+        let mut newest = range().limit(150);
+        let mut entries = Vec::new();
+        while let Some(page) = newest.next_values().await.unwrap() {
+            entries.extend(page);
+        }
+        assert_eq!(entries.len(), 150);
+        entries.extend(range().after(newest.cursor().unwrap().clone()).entries().await.unwrap());
+        let found = entries.iter().map(|entry| (entry.key().clone(), entry.value().unwrap().unwrap().to_vec()));
+        assert!(found.eq((5..290).rev().map(|n| (Key::new(name(n)).unwrap(), value(n).into_bytes()))));
+    }
+    let mut some = client.list("").limit(7);
+    assert_eq!((some.next_page().await.unwrap().unwrap().len(), some.next_page().await.unwrap()), (7, None));
+    assert_eq!(client.list("").after(some.cursor().unwrap().clone()).entries().await.unwrap().len(), 593);
+    for (listing, expected) in
+        [(client.list("ann").reverse(), "hash tag"), (client.list("{a}").end([1; 70_000]), "70000")]
+    {
+        let error = listing.entries().await.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}

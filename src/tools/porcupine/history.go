@@ -75,10 +75,10 @@ func readHistory(from io.Reader) (map[string][]porcupine.Operation, error) {
 			key := operation.Metadata.(string)
 			out := output{refused: e.Reply.Refused != nil}
 			if read := e.Reply.Read; read != nil {
-				out.result = registerOf(read.Value)
+				out = output{refused: true, reportsValue: true, result: registerOf(read.Value)}
 				values[keyRevision{key, read.Revision}] = out.result
 			} else if found := e.Reply.Found; found != nil {
-				out = output{refused: true, result: registerOf(found.Value)}
+				out = output{refused: true, reportsValue: found.Value != nil, result: registerOf(found.Value)}
 			} else if e.Reply.Omitted != nil {
 				out.result = register{}
 			} else if written := e.Reply.Written; written != nil {
@@ -129,9 +129,16 @@ func parseCall(text json.RawMessage, key string, values map[keyRevision]register
 		in.ifExists = true
 		return in, nil
 	}
-	var condition struct{ Revision uint64 }
+	var condition struct {
+		Revision               uint64
+		AtLeast, AbsentOrBelow *int64
+	}
 	if err := json.Unmarshal(w.Condition, &condition); err != nil {
 		return input{}, fmt.Errorf("unsupported condition %s", w.Condition)
+	}
+	if condition.AtLeast != nil || condition.AbsentOrBelow != nil {
+		in.atLeast, in.absentOrBelow = condition.AtLeast, condition.AbsentOrBelow
+		return in, nil
 	}
 	in.conditional = true
 	if condition.Revision != 0 {

@@ -29,6 +29,9 @@ func TestLastOperationIsTheViolation(t *testing.T) {
 	const swap = `{"put":{"value":"c","condition":{"revision":7}}}`
 	const setnx, del = `{"put":{"value":"a","condition":{"revision":0}}}`, `{"delete":{"condition":"exists"}}`
 	const found, foundA = `"reply":{"found":{"value":null}}`, `"reply":{"found":{"value":"a"}}`
+	const putOne, buy = `{"put":{"value":"1"}}`, `{"add":{"delta":-1,"condition":{"atLeast":1}}}`
+	const lease = `{"put":{"value":"9","condition":{"absentOrBelow":5}}}`
+	const foundZero, foundOne = `"reply":{"found":{"value":"0"}}`, `"reply":{"found":{"value":"1"}}`
 	read := func(value string) [2]string {
 		return [2]string{`"get"`, `"reply":{"read":{"value":` + value + `,"revision":7}}`}
 	}
@@ -44,6 +47,10 @@ func TestLastOperationIsTheViolation(t *testing.T) {
 		"repeated DEL":     {{putA, written}, {del, written}, {del, refused}, {del, written}},
 		"backup lacks key": {{putA, written}, {`"get"`, `"reply":{"omitted":{}}`}},
 		"lost patch":       {{addOne, written}, read(`"1"`), {addOne, written}, read(`"1"`)},
+		"oversold":         {{putOne, written}, {buy, written}, {buy, foundZero}, {buy, written}},
+		"unsold stock":     {{buy, refused}, {putOne, written}, {buy, foundOne}},
+		"wrong field":      {{putOne, written}, {buy, written}, {buy, foundOne}},
+		"two holders":      {{lease, written}, {putOne, written}, {lease, written}, {lease, written}},
 		"lost add":         {{`{"put":{"value":"5"}}`, written}, {addOne, `"reply":{"written":{"value":"5"}}`}},
 	} {
 		if err := checkSequence(t, operations[:len(operations)-1]...); err != nil {

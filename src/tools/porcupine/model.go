@@ -21,18 +21,21 @@ const (
 )
 
 type input struct {
-	kind        kind
-	conditional bool
-	expected    register // of a conditional set
-	ifExists    bool     // whether a set applies only to a key with a value
-	next        register // of a set
-	delta       int64    // of an add
+	kind          kind
+	conditional   bool
+	expected      register // of a conditional set
+	ifExists      bool     // whether a set applies only to a key with a value
+	atLeast       *int64   // the lowest number to which a write applies
+	absentOrBelow *int64   // a write applies to a lower number, or to a key without a value
+	next          register // of a set
+	delta         int64    // of an add
 }
 
 type output struct {
-	unknown bool
-	refused bool
-	result  register // of a get or an add
+	unknown      bool
+	refused      bool
+	reportsValue bool     // whether a refusal has a result
+	result       register // of a get, an add or a refusal
 }
 
 // An operation with an unknown outcome never returns. It can therefore always come last, which is the same as having
@@ -43,21 +46,22 @@ var model = porcupine.Model{
 }
 
 func step(state register, in input, out output) (bool, register) {
-	switch in.kind {
-	case get:
+	number, err := strconv.ParseInt(state.value, 10, 64)
+	switch {
+	case in.kind == get:
 		return out.result == state, state
-	case set:
-		if in.conditional && in.expected != state || in.ifExists && !state.exists {
-			return out.unknown || out.refused, state
-		}
+	case in.conditional && in.expected != state,
+		in.ifExists && !state.exists,
+		in.atLeast != nil && (err != nil || number < *in.atLeast),
+		in.absentOrBelow != nil && state.exists && (err != nil || number >= *in.absentOrBelow):
+		return out.unknown || out.refused && (!out.reportsValue || out.result == state), state
+	case in.kind == set:
 		return !out.refused, in.next
+	case state.exists && err != nil:
+		return out.unknown, state
 	default:
-		number, err := strconv.ParseInt(state.value, 10, 64)
-		if state.exists && err != nil {
-			return out.unknown, state
-		}
 		sum := register{true, strconv.FormatInt(number+in.delta, 10)}
-		// A patch does not report its sum.
-		return out.unknown || out.result == sum || !out.refused && !out.result.exists, sum
+		// A reply need not report its sum.
+		return out.unknown || !out.refused && (out.result == sum || !out.result.exists), sum
 	}
 }

@@ -21,7 +21,7 @@ use crate::consumer::Consumer;
 use crate::coverage::CoveragePoint;
 use crate::event::{CallId, ClientEvent, Event, NodeIndex};
 use crate::library::{Caller, Finished, Library};
-use crate::lister::Lister;
+use crate::lister::{Lister, ordinary_key};
 use crate::regions::LARGE_VALUE_BYTES;
 use crate::registers::{FollowUp, Registers, as_retry};
 use crate::rng::SimRng;
@@ -504,7 +504,7 @@ impl Clients {
 /// Returns an ordinary key. The first gets most requests.
 fn random_key(env: &mut Env) -> Key {
     let index = if env.rng.per_mille(300) { 0 } else { env.rng.below(env.config.keys) };
-    Key::new(format!("k{index}")).expect("a short key")
+    ordinary_key(index)
 }
 
 /// Returns the changes of a patch. The fields `x` and `y` always change together.

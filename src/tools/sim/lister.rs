@@ -1,7 +1,9 @@
 //! The simulated client that lists keys.
 
+use std::ops::Range;
+
 use bytes::Bytes;
-use sloop_wire::message::{ListKeys, Outcome, Page, Reply, Request, RequestOptions};
+use sloop_wire::message::{KeyRange, ListKeys, Outcome, Page, Reply, Request, RequestOptions};
 use sloop_wire::quorum::LOCAL_QUORUM;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
@@ -13,7 +15,24 @@ use crate::event::{CallId, ClientEvent, Event};
 use crate::registers;
 use crate::rng::SimRng;
 
-/// A client that lists the keys of partitions page by page. It has its own random generator, so it does not perturb the
+/// Number of consecutive ordinary keys among which those with a hash tag have the same one.
+const TAG_SPAN: u64 = 12;
+
+/// Returns the ordinary key with this index. Every other one has a hash tag, so that it can be read in a range.
+pub(super) fn ordinary_key(index: u64) -> Key {
+    let name = if index.is_multiple_of(2) {
+        format!("k{index}")
+    } else {
+        format!("{}{}", tagged_prefix(index), index % TAG_SPAN)
+    };
+    Key::new(name).expect("a short key")
+}
+
+fn tagged_prefix(index: u64) -> String {
+    format!("k{{{}}}", index / TAG_SPAN)
+}
+
+/// A client that lists partitions and ranges page by page. It has its own random generator, so it does not perturb the
 /// other clients.
 pub(super) struct Lister {
     /// Its index among the clients.
@@ -48,12 +67,20 @@ impl Lister {
         send_to_node(env, caller, node, &Request::ListKeys(list), delay);
     }
 
-    /// Returns a request for the first page of a non-empty partition.
+    /// Returns a request for the first page of a non-empty partition, or of a range under a hash tag.
     fn first_page(&mut self, env: &Env) -> ListKeys {
-        let partition = if self.rng.per_mille(env.config.linearizable) {
-            Partition(self.rng.below(registers::PARTITIONS.into()) as u16)
+        let is_linearizable = self.rng.per_mille(env.config.linearizable);
+        let index = self.rng.below(env.config.keys);
+        let limit = self.rng.between(1, 3) as u16;
+        let list = if self.rng.per_mille(500) {
+            let prefix = if is_linearizable { registers::tagged_prefix(env.ring()) } else { tagged_prefix(index) };
+            let partition = env.ring().partition(&Key::new(&prefix).expect("a short key"));
+            let range = KeyRange::new(self.bound(&prefix, 1..5), self.bound(&prefix, 4..10), self.rng.per_mille(700));
+            ListKeys { range, ..ListKeys::new(partition, prefix.into(), limit) }
+        } else if is_linearizable {
+            ListKeys::new(Partition(self.rng.below(registers::PARTITIONS.into()) as u16), Bytes::new(), limit)
         } else {
-            env.ring().partition(&Key::new(format!("k{}", self.rng.below(env.config.keys))).expect("a short key"))
+            ListKeys::new(env.ring().partition(&ordinary_key(index)), Bytes::new(), limit)
         };
         let n = env.config.replication.n;
         let quorum = if env.config.regions.is_some() && self.rng.per_mille(300) {
@@ -63,14 +90,16 @@ impl Lister {
         } else {
             self.rng.between(1, n.into()) as u8
         };
-        ListKeys {
-            partition,
-            prefix: Bytes::new(),
-            after: None,
-            limit: self.rng.between(1, 3) as u16,
-            with_values: self.calls.is_multiple_of(2),
-            options: RequestOptions { quorum, strict: self.rng.per_mille(500), ..RequestOptions::default() },
+        let options = RequestOptions { quorum, strict: self.rng.per_mille(500), ..RequestOptions::default() };
+        ListKeys { with_values: self.calls.is_multiple_of(2), options, ..list }
+    }
+
+    /// Returns no bound, or the prefix with one of the `digits`.
+    fn bound(&mut self, prefix: &str, digits: Range<u64>) -> Bytes {
+        if self.rng.per_mille(500) {
+            return Bytes::new();
         }
+        format!("{prefix}{}", digits.start + self.rng.below(digits.end - digits.start)).into()
     }
 
     pub(super) fn finish_request(&mut self, number: u64, outcome: Result<Outcome, CoveragePoint>, env: &mut Env) {

@@ -13,7 +13,7 @@ use sloop_wire::types::{Instant, Key, OperationId, Value};
 use crate::checker::calls::plain_outcomes;
 use crate::checker::counter;
 use crate::cluster::Env;
-use crate::hashes;
+use crate::hashes::{self, VALUE_STEP};
 use crate::programs::{self, KEY_PREFIX};
 use crate::rng::SimRng;
 
@@ -28,9 +28,6 @@ const MAX_RETRYABLE: usize = 16;
 
 /// Time after its grace period within which a tombstone is usually collected.
 const COLLECTION_TIME: Duration = Duration::from_millis(1_500);
-
-/// The distance between the values of two puts, which leaves room for adds.
-const VALUE_STEP: u64 = 10_000;
 
 /// Generates the requests for linearizable keys.
 pub(super) struct Registers {
@@ -67,7 +64,9 @@ pub(super) enum FollowUp {
 impl Registers {
     pub(super) fn new(clients: usize, ring: Ring) -> Registers {
         let names = (0..).map(|i| Key::new(format!("{KEY_PREFIX}k{i}")).expect("a short key"));
-        let keys = names.filter(|key| ring.partition(key) < Partition(PARTITIONS)).take(KEYS).collect();
+        let mut keys = Vec::from_iter(names.filter(|key| ring.partition(key) < Partition(PARTITIONS)).take(3));
+        let prefix = tagged_prefix(ring);
+        keys.extend((keys.len()..KEYS).map(|i| Key::new(format!("{prefix}{i}")).expect("a short key")));
         let writers = (1..=clients as u64).map(|id| Writer { id, ..Writer::default() }).collect();
         Registers {
             keys,
@@ -324,6 +323,12 @@ impl Writer {
         self.last_number = now.max(self.last_number + 1);
         OperationNumber { writer: self.id, number: self.last_number }.pack()
     }
+}
+
+/// Returns the prefix of the keys that share a hash tag, and so can be read as a range.
+pub(super) fn tagged_prefix(ring: Ring) -> String {
+    let is_used = |prefix: &String| ring.partition(&Key::new(prefix).expect("a short key")) < Partition(PARTITIONS);
+    (0..).map(|tag| format!("{KEY_PREFIX}k{{{tag}}}")).find(is_used).expect("some tag is in each partition")
 }
 
 /// Marks a write as a retry.

@@ -76,7 +76,8 @@ pub(super) fn request(request: &Request) -> String {
         Request::Changes(changes) => format!("changes after {:?}", changes.cursor),
         Request::ListKeys(keys) => {
             let after = keys.after.as_ref().map_or(String::new(), |after| format!(" after {after}"));
-            format!("list {:?}{after}{}", keys.partition, options(keys.options))
+            let range = if keys.range.is_default() { String::new() } else { format!(" {:?}", keys.range) };
+            format!("list {:?}{range}{after}{}", keys.partition, options(keys.options))
         }
     }
 }

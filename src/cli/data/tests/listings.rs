@@ -49,3 +49,17 @@ async fn interrupted_listing_prints_resume_command() {
     assert_eq!(shell.keys(&["--prefix", "{a}", "--after", cursor]).await.0, "{a}\n");
     assert!(Keys::from_args(&["keys"], &["--after", "yesterday"]).unwrap_err().output.contains("invalid cursor"));
 }
+
+#[tokio::test]
+async fn keys_prints_a_range_with_values() {
+    let shell = Shell::start().await;
+    shell.put(&["{a}1", "one"]).await.unwrap();
+    shell.put(&["{a}2", "two\tlines\n"]).await.unwrap();
+    shell.patch("{a}3 --set a=1 --add n=2").await;
+    shell.put(&["{a}4", "four"]).await.unwrap();
+    let (text, _) = shell.keys(&["--prefix", "{a}", "--end", "{a}4", "--reverse", "--limit", "2", "--values"]).await;
+    assert_eq!(text, "{a}3\ta=1\tn=2\n{a}2\ttwo\\tlines\\n\n");
+    let (text, _) = shell.keys(&["--prefix", "{a}", "--start", "{a}4", "--values", "--json"]).await;
+    assert_eq!(text, stdout(shell.get(&["{a}4", "--json"]).await));
+    assert!(shell.keys(&["--prefix", "a", "--reverse"]).await.1.unwrap_err().message.ends_with("and so in order"));
+}

@@ -206,3 +206,18 @@ async fn patch_renews_and_clears_the_ttl_of_its_key() {
     assert_eq!(expiry().await, None);
     assert!(stdout(shell.siblings(&["k"]).await).contains("\tTTL cleared"));
 }
+
+#[tokio::test]
+async fn conditional_patch_prints_counts_or_what_it_has_found() {
+    let shell = Shell::start().await;
+    shell.patch("=item --set left=2 --set name=hat").await;
+    let buy = async |more: &[&str]| {
+        let words = [&["=item", "--if", r#"{"left": {">=": 1}}"#, "--add", "left=-1"], more].concat();
+        Patch::from_args(&["patch"], &words).unwrap().execute(shell.client.clone()).await
+    };
+    assert_eq!(buy(&[]).await.unwrap().notes, ["counts: left=1"]);
+    assert_eq!(json(buy(&["--json", "--replace"]).await)["fields"]["left"], "0");
+    let error = buy(&[]).await.unwrap_err();
+    assert!(error.code == 1 && error.message.contains("the key has left=0"), "{error:?}");
+    assert_eq!(stdout(shell.get(&["=item"]).await), "left=0\n");
+}

@@ -33,6 +33,7 @@ mod dashboard;
 mod edits;
 mod fields;
 mod linearizable;
+mod queries;
 mod topology;
 mod openapi;
 

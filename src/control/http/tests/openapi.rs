@@ -234,6 +234,13 @@ async fn responses_conform_to_the_document() {
     for query in ["=k?touch=1h", "=k?add=1", "=count?add=1", "=absent?touch=1h", "=k", "k?add=1"] {
         assert_conforms("/kv/{key}", "post", &server.send(Method::POST, &format!("/kv/{query}"), &[], "").await);
     }
+    let once = json!({"if": {"n": {"exists": false}}, "add": {"n": 1}}).to_string();
+    for status in [StatusCode::OK, StatusCode::PRECONDITION_FAILED] {
+        let response = server.send(Method::PATCH, "/kv/=once", &[], once.clone()).await;
+        assert_eq!(response.status, status);
+        assert_conforms("/kv/{key}", "patch", &response);
+    }
+    assert_conforms("/kv/", "get", &server.get("/kv/?values=true").await);
     for (query, keys) in [("", json!(["k", "=k", "absent"])), ("?r=9", json!(["k"])), ("", json!([""]))] {
         let response = server.post(&format!("/batch/get{query}"), &json!({"keys": keys})).await;
         assert_conforms("/batch/get", "post", &response);

@@ -12,10 +12,11 @@ use sloop_wire::handshake::{
 };
 use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::message::{
-    Change, ClientRequest, ClientResponse, ContextError, Delete, Edit, Expiry, Field, FieldChange, Get, KeyCopy,
-    ListKeys, NodeInfo, OperationNumber, Outcome, Page, Patch, PatchTtl, Precondition, Put, QuorumReport, ReadResult,
-    Refusal, Reply, Request, RequestOptions, RingMap, RingNode, SavedValue, SendTime, ServerError, SetCondition,
-    Sibling, TouchCondition, VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
+    Change, ClientRequest, ClientResponse, Comparison, Condition, ContextError, Delete, Edit, Expiry, Field,
+    FieldChange, FieldTest, Get, HashPatch, KeyCopy, KeyRange, ListKeys, NodeInfo, Operand, OperationNumber, Outcome,
+    Page, Patch, PatchTtl, Precondition, Predicate, Put, QuorumReport, ReadResult, Refusal, Reply, Request,
+    RequestOptions, RingMap, RingNode, SavedValue, SendTime, ServerError, SetCondition, Sibling, TouchCondition,
+    VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
 };
 use sloop_wire::request::MAX_PAGE_LIMIT;
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
@@ -258,15 +259,39 @@ fn key_copy() -> BoxedStrategy<Box<KeyCopy>> {
 
 fn list_keys() -> BoxedStrategy<Request> {
     (list(), any::<bool>(), options())
-        .prop_map(|(List { partition, prefix, after, limit }, with_values, options)| {
-            Request::ListKeys(ListKeys { partition, prefix, after, limit, with_values, options })
+        .prop_map(|(List { partition, prefix, range, after, limit }, with_values, options)| {
+            Request::ListKeys(ListKeys { partition, prefix, range, after, limit, with_values, options })
         })
         .boxed()
 }
 
 fn list() -> BoxedStrategy<List> {
-    (partition(), bytes(0..20), option::of(key()), 1..=MAX_PAGE_LIMIT)
-        .prop_map(|(partition, prefix, after, limit)| List { partition, prefix, after, limit })
+    let range =
+        (bytes(0..3), bytes(0..3), any::<bool>()).prop_map(|(a, b, is_reverse)| KeyRange::new(a, b, is_reverse));
+    (partition(), bytes(0..20), prop_oneof![Just(KeyRange::default()), range], option::of(key()), 1..=MAX_PAGE_LIMIT)
+        .prop_map(|(partition, prefix, range, after, limit)| List { partition, prefix, range, after, limit })
+        .boxed()
+}
+
+fn field_name() -> BoxedStrategy<Arc<[u8]>> {
+    vec(any::<u8>(), 0..4).prop_map(Arc::from).boxed()
+}
+
+fn hash_patch() -> BoxedStrategy<HashPatch> {
+    let operand = prop_oneof![any::<i64>().prop_map(Operand::Integer), bytes(0..9).prop_map(Operand::Bytes)];
+    let compare = (select(&Comparison::ALL), operand).prop_map(|((it, _), operand)| Predicate::Compare(it, operand));
+    let predicate = prop_oneof![any::<bool>().prop_map(Predicate::Exists), compare];
+    let test = (field_name(), predicate).prop_map(|(name, predicate)| FieldTest { name, predicate });
+    let condition = vec(vec(test, 0..3), 0..3).prop_map(|alternatives| Condition { alternatives });
+    (vec((field_name(), field_change()), 0..4), any::<[bool; 3]>(), write_mode(), option::of(condition))
+        .prop_map(|(changes, [clears_ttl, replaces, returns_counts], mode, condition)| HashPatch {
+            changes,
+            clears_ttl,
+            mode,
+            condition,
+            replaces,
+            returns_counts,
+        })
         .boxed()
 }
 
@@ -280,10 +305,7 @@ fn edit() -> BoxedStrategy<Request> {
         (value(), proptest::sample::select(sets), any::<bool>())
             .prop_map(|(value, condition, keeps_expiry)| Change::Set { value, condition, keeps_expiry }),
         Just(Change::Delete),
-        (vec((vec(any::<u8>(), 0..4).prop_map(Arc::from), field_change()), 0..4), any::<bool>(), write_mode())
-            .prop_map(|(changes, clears_ttl, mode)| {
-                Change::Patch(Box::new(sloop_wire::message::HashPatch { changes, clears_ttl, mode }))
-            }),
+        hash_patch().prop_map(|patch| Change::Patch(Box::new(patch))),
     ];
     (key(), change, any::<bool>(), option::of(operation_id()), options())
         .prop_map(|(key, change, returns_previous, operation, options)| {
@@ -345,10 +367,11 @@ prop_compose! {
         (written_at, expires_at) in (wall_time(), expires_at()),
         [deduplicated, incomplete] in any::<[bool; 2]>(),
         (quorum, zones) in (quorum_report(), any::<u8>()),
+        counts in vec((field_name(), any::<i64>()), 0..3).prop_map(Box::from),
     ) -> WriteResult {
         let quorum = QuorumReport { zones, staleness_ms: None, ..quorum };
         let superseded = superseded.into_iter().collect();
-        WriteResult { dot, context, superseded, written_at, expires_at, deduplicated, incomplete, quorum }
+        WriteResult { dot, context, superseded, written_at, expires_at, deduplicated, incomplete, counts, quorum }
     }
 }
 
@@ -452,7 +475,12 @@ pub(super) fn server_error() -> BoxedStrategy<ServerError> {
 
 fn precondition_failed() -> BoxedStrategy<ServerError> {
     let error = |(precondition, context)| ServerError::PreconditionFailed { precondition, context };
-    (select(&[Precondition::Absent, Precondition::Unchanged]), bytes(0..90)).prop_map(error).boxed()
+    let fields = option::of(proptest::collection::btree_map(bytes(0..4), bytes(0..9), 0..3).prop_map(Arc::new));
+    prop_oneof![
+        (select(&[Precondition::Absent, Precondition::Unchanged]), bytes(0..90)).prop_map(error),
+        (bytes(0..90), fields).prop_map(|(context, fields)| ServerError::ConditionFailed { context, fields }),
+    ]
+    .boxed()
 }
 
 fn simple_error() -> BoxedStrategy<ServerError> {

@@ -9,9 +9,10 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use sloop_wire::handshake::{ConnectionKind, Features, HandshakeReply, Limits, SUPPORTED_VERSIONS, Token, Welcome};
 use sloop_wire::message::{
-    CatchUpStatus, Change, ChangedKeys, ContextError, Delete, Edit, EditError, EditResult, Expiry, Field, FieldChange,
-    Group, ListChanges, ListKeys, NodeInfo, OperationNumber, Page, Patch, PatchTtl, Precondition, RingMap, RingNode,
-    SendTime, SetCondition, TouchCondition, VersionInfo, VersionLimit, VersionList, Watch, WriteResult,
+    CatchUpStatus, Change, ChangedKeys, Condition, ContextError, Delete, Edit, EditError, EditResult, Expiry, Field,
+    FieldChange, Group, KeyRange, ListChanges, ListKeys, NodeInfo, OperationNumber, Page, Patch, PatchTtl,
+    Precondition, RingMap, RingNode, SendTime, SetCondition, TouchCondition, VersionInfo, VersionLimit, VersionList,
+    Watch, WriteResult,
 };
 use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
@@ -289,6 +290,10 @@ fn requests() -> Vec<Sample> {
         ("b".into(), FieldChange::Remove),
         ("c".into(), FieldChange::Add(-2)),
     ];
+    let (left, owner) = (Condition::field("left"), Condition::field("owner"));
+    let condition = left.ge(1).and(owner.ne("ann")).or(left.is_missing());
+    let buy = Patch::new(key("=item"), vec![("left".into(), FieldChange::Add(-1))]).into_request(WriteMode::Blind);
+    let range = ListKeys { range: key_range(), prefix: "{ann}/".into(), ..list(None) };
     let single = |name, request| Sample::request(name, ClientRequest::Single(request));
     vec![
         single("get", get.clone()),
@@ -311,6 +316,8 @@ fn requests() -> Vec<Sample> {
         single("edit-add", edit(Change::Add(-2))),
         single("edit-set", set),
         single("edit-delete", edit(Change::Delete)),
+        single("edit-patch-if", buy.unwrap().with_condition(Some(condition), true).unwrap()),
+        single("range", Request::ListKeys(range)),
         single("siblings", Request::Siblings(key("cart:17"))),
         single("keys-first", keys(None)),
         single("keys-next", keys(Some(key("cart:17")))),
@@ -331,6 +338,10 @@ fn requests() -> Vec<Sample> {
             ClientRequest::Ring { known: LayoutId { number: 3, hash: 0x5eed }, wants_regions: false },
         ),
     ]
+}
+
+fn key_range() -> KeyRange {
+    KeyRange::new("{ann}/1".into(), "{ann}/2".into(), true)
 }
 
 fn responses() -> Vec<Sample> {
@@ -369,6 +380,7 @@ fn responses() -> Vec<Sample> {
         expires_at: None,
         deduplicated: true,
         incomplete: false,
+        counts: Box::default(),
         quorum: QuorumReport { zones: 2, staleness_ms: None, ..quorum_report() },
     });
     let version = |counter, value, operation| VersionInfo {
@@ -424,6 +436,10 @@ fn responses() -> Vec<Sample> {
     let values = Page { keys: vec![key("cart:17"), key("cart:4")], reads, next: None, quorum: quorum_report() };
     let single = |name, reply| Sample::response(name, ClientResponse::Single(Ok(reply)));
     vec![
+        single(
+            "write-counts",
+            Reply::Write(WriteResult { counts: [(b"left"[..].into(), 41)].into(), ..WriteResult::default() }),
+        ),
         single("read", found),
         single("read-absent", absent.clone()),
         single("read-names", named),
@@ -492,6 +508,13 @@ fn errors() -> Vec<Sample> {
             ServerError::PreconditionFailed {
                 precondition: Precondition::Absent,
                 context: Bytes::from_static(b"token"),
+            },
+        ),
+        (
+            "condition-failed",
+            ServerError::ConditionFailed {
+                context: Bytes::from_static(b"token"),
+                fields: Some(Arc::new([("left".into(), "0".into())].into())),
             },
         ),
         ("unauthorized", ServerError::Unauthorized),
@@ -573,7 +596,8 @@ fn peer_requests() -> Vec<Sample> {
     };
     let get = Request::Get(Get { key: key("cart:17"), options: options(), after: None });
     let prefix = Bytes::from_static(b"cart:");
-    let list = List { partition: Partition(484), prefix, after: Some(key("cart:17")), limit: 100 };
+    let list =
+        List { partition: Partition(484), prefix, range: KeyRange::default(), after: Some(key("cart:17")), limit: 100 };
     let partitions = [3, 4, 17].map(Partition);
     let compare = |level| {
         let cutoff = (level == TreeLevel::Leaves).then_some(WallTime(0x5678));
@@ -629,6 +653,7 @@ fn peer_requests() -> Vec<Sample> {
         ("forward-watch-check", forward_group(vec![Request::Get(Get::new(key("=k")))], Some(Watch::Check(7)))),
         ("forward-pipeline", forward_pipeline()),
         ("forward", PeerRequest::Forward(Box::new(get))),
+        ("range", PeerRequest::List(Box::new(List { range: key_range(), ..list.clone() }))),
         ("list", PeerRequest::List(Box::new(list))),
         ("compare", compare(TreeLevel::Root)),
         ("compare-leaves", compare(TreeLevel::Leaves)),
@@ -740,7 +765,10 @@ fn stored() -> Vec<Sample> {
         expires_at: Some(WallTime(9)),
         sum: -1,
         previous: Some(text("0")),
+        fields: None,
     };
+    let counted = OperationResult { previous: None, fields: Some([41].into()), ..result.clone() };
+    let counted = Register { results: vec![counted], ..Register::default() };
     let register =
         Register { ballot: BALLOT, revision: 1_000, results: vec![result], forgotten: 4, voter: Some(NodeId(7)) };
     // The field a=2, and a counter n=-2 in the format that only cluster version 3 wrote.
@@ -769,6 +797,7 @@ fn stored() -> Vec<Sample> {
         Sample::versions("removals", removals.created.versions),
         Sample::versions("two", two_versions()),
         Sample::versions("all", all),
+        Sample::versions("register-counts", counted.into_versions(7, None, WallTime(1), None)),
         Sample::versions("register", register.into_versions(7, Some(text("-1")), WallTime(1), None)),
     ]
 }

@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use sloop_wire::message::{
-    ApplyRequest, Change, Expiry, FieldChange, Get, Patch, ProgramEffect, SetCondition, TouchCondition,
+    ApplyRequest, Change, Condition, Expiry, FieldChange, Get, Patch, ProgramEffect, SetCondition, TouchCondition,
 };
 use sloop_wire::types::OperationId;
 
@@ -539,6 +539,73 @@ fn patch(name: &str, change: FieldChange, mode: WriteMode) -> Request {
     Patch::new(key(), vec![(name.into(), change)]).into_request(mode).unwrap()
 }
 
+fn patch_if(condition: Condition, name: &str, change: FieldChange) -> Request {
+    patch(name, change, WriteMode::Blind).with_condition(Some(condition), false).unwrap()
+}
+
+fn counts(outcome: Outcome) -> Vec<i64> {
+    let Ok(Reply::Write(written)) = outcome else { panic!("not a successful patch: {outcome:?}") };
+    written.counts.iter().map(|(_, count)| *count).collect()
+}
+
+/// Returns a patch whose counts take 10,000 bytes.
+fn many_adds() -> Request {
+    let changes = (0..1_000).map(|n| (n.to_string().into(), FieldChange::Add(-1))).collect();
+    Patch::new(key(), changes).into_request(WriteMode::Blind).unwrap()
+}
+
+#[test]
+fn repeat_of_a_patch_has_its_counts_in_any_order_of_its_changes() {
+    let mut k = TestKey::new();
+    let adds = |writer, changes: [(&str, i64); 2]| {
+        let changes = changes.map(|(name, amount)| (name.into(), FieldChange::Add(amount))).into();
+        numbered(Patch::new(key(), changes).into_request(WriteMode::Blind).unwrap(), writer, 1)
+    };
+    let first = k.run(&adds(1, [("b", -2), ("a", 1)]));
+    assert_eq!(counts(first.clone()), [1, -2]);
+    assert_eq!(counts(k.run(&adds(2, [("b", 5), ("a", 5)]))), [6, 3]);
+    let mut repeat = retry(&adds(1, [("a", 1), ("b", -2)]));
+    assert_eq!(k.run(&repeat), deduplicated(first));
+    repeat.omit_counts();
+    assert_eq!(counts(k.run(&repeat)), [0; 0], "its client may be unable to decode them");
+}
+
+#[test]
+fn oldest_counts_give_way_and_their_patches_still_apply_once() {
+    let mut k = TestKey::new();
+    let patches = Vec::from_iter((1..=30).map(|writer| numbered(many_adds(), writer, 1)));
+    k.run_batch(&patches);
+    assert_eq!(counts(k.run(&retry(&patches[29]))), [-30; 1_000]);
+    assert_eq!(counts(k.run(&retry(&patches[0]))), [0; 0]);
+    let pipelined = numbered(Request::Group(Group::pipeline(key(), vec![many_adds()])), 31, 1);
+    assert_eq!(counts(outcomes_of(k.run(&pipelined)).remove(0)), [-31; 1_000]);
+    assert_eq!(counts(outcomes_of(k.run(&retry(&pipelined))).remove(0)), [0; 0]);
+}
+
+#[test]
+fn failed_condition_reports_fields_that_are_not_too_large() {
+    for (bytes, first, repeated) in [(10, true, true), (2_000, true, false), (70_000, false, false)] {
+        let mut k = TestKey::new();
+        let text = "x".repeat(bytes);
+        k.run(&numbered(patch("a", FieldChange::Set(value(&text)), WriteMode::Blind), 1, 1)).unwrap();
+        let request = retry(&numbered(patch_if(Condition::field("a").is_missing(), "b", FieldChange::Add(1)), 2, 1));
+        for has_fields in [first, repeated] {
+            let error = k.run(&request).unwrap_err();
+            assert!(matches!(error, ServerError::ConditionFailed { .. }) && error.revision() > Some(0), "{error}");
+            assert_eq!(error.field("a").is_some_and(|found| *found == text), has_fields, "{bytes} bytes");
+            k.run(&delete(1, 2, WriteMode::Blind)).unwrap();
+        }
+    }
+}
+
+#[test]
+fn mode_of_a_patch_is_checked_before_its_condition() {
+    let request = patch("a", FieldChange::Add(1), WriteMode::Present);
+    let request = request.with_condition(Some(Condition::field("a").is_missing()), false).unwrap();
+    let error = TestKey::new().run(&numbered(request, 1, 1)).unwrap_err();
+    assert!(matches!(error, ServerError::PreconditionFailed { precondition: Precondition::Present, .. }), "{error}");
+}
+
 fn pipelined_request(kind: u8) -> Request {
     let get = || Request::Get(Get::new(key()));
     let set = |text: &str, condition| edit(1, 1, Change::Set { value: value(text), condition, keeps_expiry: false });
@@ -555,13 +622,14 @@ fn pipelined_request(kind: u8) -> Request {
         13 => patch("n", FieldChange::Add(1), WriteMode::Blind),
         14 => patch("n", FieldChange::Add(1), WriteMode::Present),
         15 => patch("n", FieldChange::Remove, WriteMode::Blind),
+        16 => patch_if(Condition::field("n").lt(2), "n", FieldChange::Add(1)),
         _ => Request::Group(Group::new(key(), vec![get(), edit(1, 1, Change::Add(1)), get()], None)),
     }
 }
 
 proptest! {
     #[test]
-    fn pipeline_equals_its_leading_requests(kinds in prop::collection::vec(0..17u8, 1..60)) {
+    fn pipeline_equals_its_leading_requests(kinds in prop::collection::vec(0..18u8, 1..60)) {
         let requests: Vec<_> = kinds.into_iter().map(pipelined_request).collect();
         let (mut pipelined, mut single) = (TestKey::new(), TestKey::new());
         let request = retry(&pipeline(requests.clone()));

@@ -1,6 +1,6 @@
 //! Listings on a single node.
 
-use sloop_wire::message::{ListKeys, Page};
+use sloop_wire::message::{Condition, FieldChange, Group, KeyRange, ListKeys, Page, Patch};
 use sloop_wire::ring::Partition;
 
 use super::*;
@@ -48,6 +48,27 @@ fn listing_returns_exactly_the_live_keys() {
         }
     }
     assert_eq!(listed, expected);
+}
+
+#[test]
+fn requests_that_older_nodes_cannot_decode_wait_for_the_upgrade() {
+    let mut harness = Harness::new();
+    let view = View { epoch: 1, version: ClusterVersion::FIFTH, ..View::clone(&harness.shard.state.view) };
+    harness.feed(Input::View(Arc::new(view)));
+    let add = Patch::new(key("=k"), vec![("n".into(), FieldChange::Add(1))]).into_request(WriteMode::Blind).unwrap();
+    let conditional = add.clone().with_condition(Some(Condition::field("n").ge(1)), false).unwrap();
+    let range = KeyRange::new("".into(), "".into(), true);
+    for request in [
+        Request::ListKeys(ListKeys { range, ..keys("{t}", None, 1) }),
+        Request::Group(Group::pipeline(key("=k"), vec![add.clone(), conditional.clone()])),
+        add.clone().with_condition(None, true).unwrap(),
+        conditional,
+    ] {
+        assert_eq!(harness.call(request), Err(ServerError::NotFinalized { needed: 6, active: 5 }));
+    }
+    let mut pipeline = Request::Group(Group::pipeline(key("=k"), vec![add]));
+    assert_eq!(harness.shard.state.fit_to_version(&mut pipeline), Ok(()));
+    assert!(!pipeline.parts()[0].hash_patch().unwrap().returns_counts);
 }
 
 #[test]

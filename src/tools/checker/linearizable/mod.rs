@@ -54,9 +54,12 @@ pub enum Request {
         #[serde(default)]
         condition: Condition,
     },
-    /// Adds to a decimal number, where no value counts as 0. `ttl_ms` applies only if this creates the key.
+    /// Adds to a decimal number if the condition holds. No value counts as 0. `ttl_ms` applies only if this creates the
+    /// key.
     Add {
         delta: i64,
+        #[serde(default)]
+        condition: Condition,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ttl_ms: Option<u64>,
     },
@@ -76,7 +79,7 @@ impl Request {
 
 /// The precondition of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "camelCase")]
 pub enum Condition {
     /// The write is unconditional.
     #[default]
@@ -85,6 +88,10 @@ pub enum Condition {
     Exists,
     /// The key's value has this revision or, for 0, the key has no value.
     Revision(u64),
+    /// The key's value is a decimal number, and at least this one.
+    AtLeast(i64),
+    /// The key has no value, or a decimal number below this one.
+    AbsentOrBelow(i64),
 }
 
 /// A definite reply.
@@ -92,7 +99,8 @@ pub enum Condition {
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 #[allow(missing_docs, reason = "the variants describe their fields")]
 pub enum Reply {
-    /// The request changed nothing, and found this value. Without a value, the revision is 0.
+    /// The request changed nothing, and found this value. Without a value, the revision is 0. A condition on the value
+    /// did not hold for it.
     Read { value: Option<String>, revision: u64 },
     /// The request changed nothing, and found a value whose revision is not reported, as on the Redis port. A get
     /// reports the value, and a put-if-absent does not.
@@ -150,6 +158,12 @@ impl Register {
         let request = &operation.request;
         match &operation.reply {
             None => self.write(request, expiry),
+            Some(Reply::Read { .. } | Reply::Found { .. })
+                if matches!(request.condition(), Condition::AtLeast(_) | Condition::AbsentOrBelow(_))
+                    && self.satisfy(request.condition()).is_some() =>
+            {
+                None
+            }
             Some(Reply::Read { value, revision }) if *value == self.value => self.observe(*revision),
             Some(Reply::Read { .. }) => None,
             Some(Reply::Found { value }) => {
@@ -190,7 +204,10 @@ impl Register {
     }
 
     fn satisfy(&self, condition: Condition) -> Option<Register> {
+        let number = || self.value.as_ref()?.parse::<i64>().ok();
         match condition {
+            Condition::AtLeast(min) => (number()? >= min).then(|| self.clone()),
+            Condition::AbsentOrBelow(limit) => (self.value.is_none() || number()? < limit).then(|| self.clone()),
             Condition::Always => Some(self.clone()),
             Condition::Exists => self.value.is_some().then(|| self.clone()),
             Condition::Revision(revision) => self.observe(revision),
@@ -214,9 +231,11 @@ impl Register {
 impl Request {
     fn condition(&self) -> Condition {
         match self {
-            Request::Put { condition, .. } | Request::Delete { condition } => *condition,
+            Request::Put { condition, .. } | Request::Delete { condition } | Request::Add { condition, .. } => {
+                *condition
+            }
             Request::Touch { .. } => Condition::Exists,
-            Request::Get | Request::Add { .. } => Condition::Always,
+            Request::Get => Condition::Always,
         }
     }
 }

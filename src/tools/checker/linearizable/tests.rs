@@ -21,7 +21,7 @@ fn put(value: &str) -> Request {
 }
 
 fn add(delta: i64) -> Request {
-    Request::Add { delta, ttl_ms: None }
+    Request::Add { delta, condition: Condition::Always, ttl_ms: None }
 }
 
 const DELETE: Request = Request::Delete { condition: Condition::Always };
@@ -111,6 +111,23 @@ fn a_refusal_needs_a_reason() {
     let swap = put_if("b", Condition::Revision(10));
     assert_last_violates(&[written(0, 1, put("a"), 10), refused(2, 3, swap.clone(), 10)]);
     assert_last_violates(&[written(0, 1, put("a"), 10), refused(2, 3, swap, 20)]);
+}
+
+#[test]
+fn conditions_on_the_value_are_checked() {
+    let buy = Request::Add { delta: -1, condition: Condition::AtLeast(1), ttl_ms: None };
+    let stock = written(0, 1, put("1"), 10);
+    let found = |value| Operation { request: buy.clone(), ..read(4, 5, value, 10) };
+    assert_last_violates(&[stock.clone(), written(2, 3, buy.clone(), 20), written(2, 3, buy.clone(), 30)]);
+    assert_last_violates(&[stock.clone(), refused(2, 3, buy.clone(), 10)]);
+    assert_last_violates(&[stock.clone(), found("1")]);
+    assert_last_violates(&[stock, found("0")]);
+    let lease = put_if("9", Condition::AbsentOrBelow(5));
+    assert_last_violates(&[
+        written(0, 1, lease.clone(), 10),
+        refused(2, 3, lease.clone(), 10),
+        written(4, 5, lease, 20),
+    ]);
 }
 
 #[test]
@@ -217,7 +234,7 @@ fn random_histories_pass_until_one_read_changes() {
 #[test]
 fn sum_of_many_unknown_adds_is_explained() {
     let deltas = || (0..30).map(|power| 4_i64.pow(power));
-    let add = |delta| Operation { start: 0, end: 0, request: Request::Add { delta, ttl_ms: None }, reply: None };
+    let add = |delta| Operation { start: 0, end: 0, request: add(delta), reply: None };
     let mut operations: Vec<Operation> = deltas().map(add).collect();
     let value = Some(deltas().step_by(2).sum::<i64>().to_string());
     let reply = Some(Reply::Read { value, revision: 1 });

@@ -1,6 +1,6 @@
 //! The workload of `sloop torture` that reads and patches, over HTTP, the hashes that the Redis clients use.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use serde_json::{Value as Json, json};
@@ -21,6 +21,8 @@ use crate::worker::Worker;
 pub(crate) struct Client {
     /// The registers on which a write of this client has an unknown outcome, and which it only reads from then on.
     uncertain_keys: BTreeSet<Key>,
+    /// The last number that a reply has shown for each register. A condition near it may or may not hold.
+    last_numbers: BTreeMap<Key, i64>,
 }
 
 impl Client {
@@ -37,7 +39,7 @@ impl Client {
         let path = format!("/kv/{}", String::from_utf8_lossy(redis_keys::string(&name).as_bytes()));
         let is_write = worker.rng.below(10) < 7 && !self.uncertain_keys.contains(&key);
         let (request, http, body) = if is_write {
-            let (request, patch) = random_patch(worker, field);
+            let (request, patch) = random_patch(worker, field, self.last_numbers.get(&key).copied());
             (request, HttpRequest::patch(&path), patch.to_string())
         } else {
             (Request::Get, HttpRequest::get(&path), String::new())
@@ -48,6 +50,9 @@ impl Client {
             Ok(HttpResponse { status, body, .. }) => {
                 let body: Json = serde_json::from_slice(&body).unwrap_or_default();
                 if let Some(reply) = parse_reply(is_write, field, status.as_u16(), &body) {
+                    if let Some(number) = body["fields"][field].as_str().and_then(|text| text.parse().ok()) {
+                        self.last_numbers.insert(key, number);
+                    }
                     return worker.end_call(&op, reply);
                 }
                 let error = format!("{} replied {status} {body} to {request:?}", endpoint.address);
@@ -67,15 +72,21 @@ impl Client {
 }
 
 /// Returns the request that stands for a patch in the history, and its body.
-fn random_patch(worker: &mut Worker, field: &str) -> (Request, Json) {
-    let (value, condition) = (unique_number(worker), Condition::Always);
+fn random_patch(worker: &mut Worker, field: &str, last_number: Option<i64>) -> (Request, Json) {
+    let bound = last_number.unwrap_or(0) + worker.rng.below(3) as i64;
+    let (condition, tests) = match worker.rng.below(3) {
+        0 => (Condition::AtLeast(bound), json!({field: {">=": bound}})),
+        1 => (Condition::AbsentOrBelow(bound), json!([{field: {"exists": false}}, {field: {"<": bound}}])),
+        _ => (Condition::Always, Json::Null),
+    };
+    let value = unique_number(worker);
     match worker.rng.below(5) {
         0..2 => {
-            let patch = json!({"set": {field: value}});
+            let patch = json!({"if": tests, "set": {field: value}});
             (Request::Put { value, condition, ttl_ms: None, keeps_ttl: false }, patch)
         }
-        2 => (Request::Delete { condition }, json!({"remove": [field]})),
-        _ => (Request::Add { delta: 1, ttl_ms: None }, json!({"add": {field: 1}})),
+        2 => (Request::Delete { condition }, json!({"if": tests, "remove": [field]})),
+        _ => (Request::Add { delta: 1, condition, ttl_ms: None }, json!({"if": tests, "add": {field: 1}})),
     }
 }
 
@@ -83,9 +94,9 @@ fn random_patch(worker: &mut Worker, field: &str) -> (Request, Json) {
 /// an error.
 fn parse_reply(is_write: bool, field: &str, status: u16, body: &Json) -> Option<Reply> {
     match (is_write, status, body["fields"][field].as_str()) {
-        (true, 200, _) => Some(Reply::Written { revision: 0, value: None }),
-        (false, 200, Some(value)) => Some(Reply::Found { value: Some(value.to_owned()) }),
-        (false, 200 | 404, None) => Some(Reply::Read { value: None, revision: 0 }),
+        (true, 200, sum) => Some(Reply::Written { revision: 0, value: sum.map(str::to_owned) }),
+        (false, 200, Some(value)) | (true, 412, Some(value)) => Some(Reply::Found { value: Some(value.to_owned()) }),
+        (false, 200 | 404, None) | (true, 412, None) => Some(Reply::Read { value: None, revision: 0 }),
         _ => None,
     }
 }

@@ -190,7 +190,7 @@ fn put(value: String, condition: Condition, ttl_ms: Option<u64>) -> Request {
 }
 
 fn add(delta: i64) -> Request {
-    Request::Add { delta, ttl_ms: None }
+    Request::Add { delta, condition: Condition::Always, ttl_ms: None }
 }
 
 fn write_string(worker: &mut Worker, name: &str) -> Command {

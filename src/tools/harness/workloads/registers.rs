@@ -33,7 +33,8 @@ pub(super) async fn step(worker: &mut Worker, prefix: &str) {
         _ if !is_linearizable => (Condition::Always, WriteMode::Blind),
         2..7 if is_counter => {
             let delta = 1 + worker.rng.below(2) as i64;
-            return worker.call(&key, Request::Add { delta, ttl_ms: None }, WriteMode::Blind).await;
+            let add = Request::Add { delta, condition: Condition::Always, ttl_ms: None };
+            return worker.call(&key, add, WriteMode::Blind).await;
         }
         2..4 => (Condition::Revision(0), WriteMode::Absent),
         4 | 7 => (Condition::Always, WriteMode::Blind),

@@ -3,7 +3,10 @@
 use std::iter::zip;
 
 use sloop_checker::linearizable::{self as spec, Condition};
-use sloop_wire::message::{Change, Expiry, FieldChange, Outcome, Reply, Request, ServerError, SetCondition, WriteMode};
+use sloop_wire::message::{
+    Change, Expiry, FieldChange, ListKeys, Outcome, Reply, Request, ServerError, SetCondition, WriteMode,
+};
+use sloop_wire::ring::Ring;
 use sloop_wire::types::{Key, Value};
 
 use crate::{hashes, programs};
@@ -18,6 +21,18 @@ pub(super) fn ttl_ms(request: &Request) -> Option<u64> {
 /// Returns a value without its padding, or that of the fields of a hash.
 pub(crate) fn text(value: &Value) -> String {
     String::from_utf8_lossy(hashes::register_value(value)).trim_end_matches('.').to_owned()
+}
+
+/// Returns whether a page that ends with `next` has to list a key if that has a value. This shares no code with nodes.
+pub(super) fn is_on_page(ring: Ring, list: &ListKeys, next: Option<&Key>, key: &Key) -> bool {
+    let (name, start, end) = (key.as_bytes(), list.range.start(), list.range.end());
+    let precedes = |a: &Key, b: &Key| if list.range.is_reverse() { a > b } else { a < b };
+    ring.partition(key) == list.partition
+        && name.starts_with(&list.prefix)
+        && name >= start
+        && (end.is_empty() || name < end)
+        && list.after.as_ref().is_none_or(|after| precedes(after, key))
+        && next.is_none_or(|next| !precedes(next, key))
 }
 
 /// Returns the requests that count as operations: those of a pipeline, or else this one.
@@ -64,18 +79,20 @@ pub(super) fn request(request: &Request) -> spec::Request {
         Request::Delete(delete) => spec::Request::Delete { condition: condition(&delete.key, &delete.mode) },
         Request::Edit(edit) => match &edit.change {
             Change::Touch(_) => spec::Request::Touch { ttl_ms },
-            Change::Add(delta) => spec::Request::Add { delta: *delta, ttl_ms },
+            Change::Add(delta) => spec::Request::Add { delta: *delta, condition: Condition::Always, ttl_ms },
             Change::Program(program) => self::request(&programs::equivalent_request(&edit.key, program)),
             Change::Patch(patch) => {
-                let condition = condition(&edit.key, &patch.mode);
+                let condition =
+                    patch.condition.as_ref().map_or_else(|| condition(&edit.key, &patch.mode), hashes::meaning);
                 match patch.changes.first().map(|(_, change)| change) {
+                    None if patch.replaces => spec::Request::Delete { condition },
                     None => spec::Request::Touch { ttl_ms },
                     Some(FieldChange::Set(value)) => {
                         let keeps_ttl = ttl_ms.is_none() && !patch.clears_ttl;
                         spec::Request::Put { value: text(value), condition, ttl_ms, keeps_ttl }
                     }
                     Some(FieldChange::Remove) => spec::Request::Delete { condition },
-                    Some(FieldChange::Add(delta)) => spec::Request::Add { delta: *delta, ttl_ms },
+                    Some(FieldChange::Add(delta)) => spec::Request::Add { delta: *delta, condition, ttl_ms },
                 }
             }
             Change::Delete => spec::Request::Delete { condition: Condition::Exists },
@@ -118,7 +135,11 @@ pub(super) fn reply(request: &spec::Request, outcome: &Outcome) -> Option<spec::
             let value = found.siblings.first().map(|sibling| text(&sibling.value));
             spec::Reply::Read { value, revision: found.revision() }
         }
-        Ok(Reply::Write(written)) => spec::Reply::Written { revision: written.revision(), value: None },
+        Ok(Reply::Write(written)) => {
+            let counts = Vec::from_iter(written.counts.iter().map(|(_, count)| count.to_string()));
+            let value = matches!(request, spec::Request::Add { .. }).then(|| common_value(counts));
+            spec::Reply::Written { revision: written.revision(), value }
+        }
         Ok(Reply::Edit(edited)) if edited.applied => {
             let is_add = matches!(request, spec::Request::Add { .. });
             let value = if is_add { Some(edited.sum.to_string()) } else { edited.previous.as_ref().map(text) };
@@ -129,7 +150,21 @@ pub(super) fn reply(request: &spec::Request, outcome: &Outcome) -> Option<spec::
             spec::Reply::Read { value: edited.previous.as_ref().map(text), revision: edited.revision }
         }
         Ok(Reply::Edit(edited)) => spec::Reply::Refused { revision: edited.revision },
-        Err(failure @ ServerError::PreconditionFailed { .. }) => spec::Reply::Refused { revision: failure.revision()? },
+        // A repeat has only small fields, and must get the same reply as the first attempt.
+        Err(failure @ ServerError::ConditionFailed { fields: Some(fields), .. })
+            if fields.values().all(|value| value.len() < 100) =>
+        {
+            let values = Vec::from_iter(fields.values().map(|value| String::from_utf8_lossy(value).into_owned()));
+            let value = (!values.is_empty()).then(|| common_value(values));
+            spec::Reply::Read { value, revision: failure.revision()? }
+        }
+        Err(failure) if failure.is_unmet_condition() => spec::Reply::Refused { revision: failure.revision()? },
         _ => return None,
     })
+}
+
+/// Returns the value that all fields in a reply have, or else one that no register has.
+fn common_value(mut values: Vec<String>) -> String {
+    values.dedup();
+    values.join(" and ")
 }

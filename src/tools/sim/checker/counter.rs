@@ -1,7 +1,5 @@
 //! Counters whose value tells which adds it includes: each add increments a base-4 digit of its own.
 
-use std::collections::BTreeMap;
-
 use sloop_checker::linearizable::{Reply, Request};
 use sloop_checker::{Action, Operation, Outcome};
 use sloop_wire::types::Key;
@@ -32,7 +30,6 @@ pub(super) fn drop_unseen_adds(key: &Key, operations: &mut Vec<Operation>) {
     if !key.as_bytes().starts_with(PREFIX.as_bytes()) {
         return;
     }
-    fill_in_sums(operations);
     let mut seen = 0;
     for operation in operations.iter() {
         if let Outcome::Reply(Reply::Read { value: Some(sum), .. } | Reply::Written { value: Some(sum), .. }) =
@@ -48,22 +45,4 @@ pub(super) fn drop_unseen_adds(key: &Key, operations: &mut Vec<Operation>) {
         }
         _ => true,
     });
-}
-
-/// Gives each patch the sum that a get has found at its revision. That excludes no valid order, and tells the search
-/// which adds without a reply precede the patch.
-fn fill_in_sums(operations: &mut [Operation]) {
-    let mut sums = BTreeMap::new();
-    for operation in operations.iter() {
-        if let Outcome::Reply(Reply::Read { value: Some(sum), revision }) = &operation.outcome {
-            sums.insert(*revision, sum.clone());
-        }
-    }
-    for operation in operations {
-        if let (Action::Call(Request::Add { .. }), Outcome::Reply(Reply::Written { revision, value: value @ None })) =
-            (&operation.action, &mut operation.outcome)
-        {
-            *value = sums.get(revision).cloned();
-        }
-    }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sloop_wire::message::{
-    Change, Delete, Edit, Expiry, Get, ListKeys, OperationNumber, Put, Request, RequestOptions, SetCondition,
+    Change, Delete, Edit, Expiry, Get, KeyRange, ListKeys, OperationNumber, Put, Request, RequestOptions, SetCondition,
     TouchCondition, WriteMode, context_revision,
 };
 use sloop_wire::quorum::parse_quorum;
@@ -41,14 +41,11 @@ pub(super) fn request(words: &[&str], context: Option<&Bytes>, started_at: WallT
         "list" => {
             let partition = ring.partition(&key);
             let with_values = words.contains(&"values");
-            Request::ListKeys(ListKeys {
-                partition,
-                prefix: Bytes::new(),
-                after: None,
-                limit: 100,
-                with_values,
-                options,
-            })
+            let is_reverse = words.contains(&"reverse");
+            let prefix = if is_reverse { Bytes::copy_from_slice(key.as_bytes()) } else { Bytes::new() };
+            let range = KeyRange::new(Bytes::new(), Bytes::new(), is_reverse);
+            let limit = argument(words, "limit").map_or(100, |limit| limit.parse().expect("a number"));
+            Request::ListKeys(ListKeys { range, with_values, options, ..ListKeys::new(partition, prefix, limit) })
         }
         "delete" => Request::Delete(Delete { key, mode, operation, options }),
         "add" | "touch" | "claim" | "take" => {
@@ -93,9 +90,9 @@ fn assert_known_options(mut words: &[&str]) {
     loop {
         words = match words {
             [] => return,
-            ["at" | "by" | "op", _, rest @ ..] | ["in", "context", rest @ ..] => rest,
+            ["at" | "by" | "op" | "limit", _, rest @ ..] | ["in", "context", rest @ ..] => rest,
             ["if-absent", "wait", rest @ ..] | ["if-unchanged" | "if-revision" | "if-absent", rest @ ..] => rest,
-            ["as-sibling" | "as-program" | "strict" | "retry" | "values", rest @ ..] => rest,
+            ["as-sibling" | "as-program" | "strict" | "retry" | "values" | "reverse", rest @ ..] => rest,
             [word, rest @ ..] if ["q=", "ms=", "ttl=", "kib="].iter().any(|name| word.starts_with(name)) => rest,
             [word, ..] => panic!("unknown option: {word}"),
         };

@@ -219,10 +219,7 @@ impl History {
     fn on_listed(&mut self, list: &ListKeys, page: Option<&Page>, listing: &Operation) -> CheckResult {
         let mut listed = vec![];
         for (key, log) in &mut self.keys {
-            let is_in_range = self.ring.partition(key) == list.partition
-                && list.after.as_ref().is_none_or(|after| after < key)
-                && page.and_then(|page| page.next.as_ref()).is_none_or(|next| key <= next);
-            if !is_in_range {
+            if !calls::is_on_page(self.ring, list, page.and_then(|page| page.next.as_ref()), key) {
                 continue;
             }
             let mut outcome = checker::Outcome::Rejected;
@@ -236,10 +233,13 @@ impl History {
             }
             log.operations.push((Operation { outcome, ..listing.clone() }, Attempts::default()));
         }
+        if list.range.is_reverse() {
+            listed.reverse();
+        }
         match page {
             Some(page) if page.keys != listed => fail(format!("{page:?} is not a sorted part of {list:?}")),
-            Some(page) if page.reads.iter().any(|(key, _)| !listed.contains(key)) => {
-                fail(format!("{page:?} has the value of a key that it does not list"))
+            Some(page) if page.clone().into_entries().filter(|(_, read)| read.is_some()).count() < page.reads.len() => {
+                fail(format!("{page:?} has values out of order, or of a key that it does not list"))
             }
             _ => Ok(()),
         }

@@ -4,6 +4,7 @@
 use sloop_wire::message::{Reply, Request};
 
 use super::{CheckResult, Instant, Model, Observation, Proposal, fail_on_key};
+use crate::checker::calls::is_on_page;
 
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied { call, outcome: Ok(Reply::Keys(page)) } = observation else { return Ok(()) };
@@ -14,10 +15,7 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
         return Ok(());
     }
     for (key, key_model) in model.client_keys() {
-        let is_left_out = model.ring.partition(key) == list.partition
-            && list.after.as_ref().is_none_or(|after| after < key)
-            && page.next.as_ref().is_none_or(|next| key <= next)
-            && !page.keys.contains(key);
+        let is_left_out = is_on_page(model.ring, list, page.next.as_ref(), key) && !page.keys.contains(key);
         let register = &key_model.register;
         let removes_value = |proposal: &Proposal| {
             // Only a strict listing asks for the majority of the layout in which the register was proposed.

@@ -98,3 +98,22 @@ fn listing_leaves_the_value_of_a_failed_write_to_a_get() {
 > list =k strict values at replica1 -> listed \"=k\" (R",
     );
 }
+
+#[test]
+fn reverse_range_merges_replicas_that_have_missed_writes_and_deletes() {
+    for prefix in ["{t}", "={t}"] {
+        check(&format!(
+            "cluster linearizable hints=off
+> put {prefix}1 1 at replica1 -> written
+> put {prefix}3 3 at replica1 -> written
+> put {prefix}5 5 at replica1 -> written
+> wait 100ms
+> kill replica3
+> put {prefix}4 4 at replica1 -> written
+> delete {prefix}5 at replica1 -> written
+> kill replica1
+> start replica3
+> list {prefix} reverse limit 2 at replica3 -> listed \"{prefix}4\", \"{prefix}3\""
+        ));
+    }
+}

@@ -50,8 +50,8 @@ impl Patch {
         Patch { ttl: PatchTtl::Clear, ..self }
     }
 
-    /// Applies the patch only if the fields of a linearizable key satisfy `condition`, and any earlier one. Otherwise it
-    /// fails with [`ServerError::ConditionFailed`](crate::ServerError::ConditionFailed), and nothing is written.
+    /// Applies the patch only if the fields of a linearizable key satisfy `condition`, and any earlier one. Otherwise
+    /// it fails with [`ServerError::ConditionFailed`](crate::ServerError::ConditionFailed), and nothing is written.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -75,8 +75,8 @@ impl Patch {
         self
     }
 
-    /// Removes all fields of a linearizable key that the patch does not set or add to. If it names none, that deletes the
-    /// key.
+    /// Removes all fields of a linearizable key that the patch does not set or add to. If it names none, that deletes
+    /// the key.
     pub fn replace(self) -> Patch {
         Patch { replaces: true, ..self }
     }

@@ -1,7 +1,8 @@
 //! Encodes a [`ServerError`] as a code, two numeric arguments and a message.
 //!
 //! ```text
-//! error = code u16, first u64, second u64, length u16, text, with code 32: length u32, context, if second is 1: found fields
+//! error = code u16, first u64, second u64, length u16, text;
+//!         with code 32: length u32, context, and if second is 1: found (see `condition`)
 //! ```
 //! The range that a code falls in says whether anything was written, so that a client can handle unknown codes:
 //! - Below 100, the request is invalid, and nothing was written.

@@ -82,8 +82,8 @@ pub struct OperationResult {
     pub sum: i64,
     /// The value before an edit that asked for it, or the encoded reply to a group.
     pub previous: Option<Value>,
-    /// The encoded counts of a patch, or the fields for which its condition did not hold. Unlike the rest of the result,
-    /// they may be dropped to save space. They need cluster version 6.
+    /// The encoded counts of a patch, or the fields for which its condition did not hold. Unlike the rest of the
+    /// result, they may be dropped to save space. They need cluster version 6.
     pub fields: Option<Arc<[u8]>>,
 }
 

@@ -77,8 +77,8 @@ impl KeyRange {
         }
         if !self.is_default() && hash_tag(prefix).is_none() {
             return Err(malformed(
-                "start, end and reverse need a prefix with a complete hash tag, such as {ann}/. Only keys with the same \
-                 text between their first { and the next } are stored together, and so in order",
+                "start, end and reverse need a prefix with a complete hash tag, such as {ann}/. Only keys with the \
+                 same text between their first { and the next } are stored together, and so in order",
             ));
         }
         Ok(())

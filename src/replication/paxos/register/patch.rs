@@ -23,8 +23,8 @@ use crate::causality::{OperationResult, Verdict};
 const MAX_STORED_FIELDS_BYTES: usize = 256 * 1024;
 
 impl Batch<'_> {
-    /// Applies `change`, which is `patch`, unless the condition on its fields does not hold. Its mode must hold. Returns
-    /// the verdict, and the encoded fields of the reply.
+    /// Applies `change`, which is `patch`, unless the condition on its fields does not hold. Its mode must hold.
+    /// Returns the verdict, and the encoded fields of the reply.
     pub(super) fn patch(
         &mut self,
         change: &Change,

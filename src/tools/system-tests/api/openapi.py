@@ -21,7 +21,7 @@ CONFIG = Path(__file__).resolve().with_name("schemathesis.toml")
 
 # See schemathesis.toml.
 UNCHECKABLE = {"X-Sloop-Context", "X-Sloop-Op-Id", "If-Match", "If-None-Match", "X-Sloop-Ttl", "X-Sloop-Expires-At"}
-UNCHECKABLE.add("Idempotency-Key")
+UNCHECKABLE |= {"Idempotency-Key", "start", "end", "reverse"}
 UNCHECKABLE |= {"cursor", "quorum", "w", "endToken", "deadline_ms", "X-Deadline-Ms", "touch", "wait"}
 
 

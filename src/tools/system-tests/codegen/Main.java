@@ -117,7 +117,7 @@ final class Main {
         List<String> listed = new ArrayList<>();
         String next = null;
         do {
-            ListResponse page = keys.callList(under, 1, next, "2", null, null);
+            ListResponse page = keys.callList(under, 1, next, "2", null, null, null, null, null, null);
             page.getKeys().forEach(key -> listed.add(key.getKey()));
             next = page.getNext();
         } while (next != null);

@@ -78,6 +78,7 @@ impl LocalWrite {
         let CreatedVersion { versions, delta, superseded } = created;
         let version = versions.version(dot);
         let result = WriteResult {
+            counts: Box::default(),
             dot,
             context,
             superseded,
@@ -157,7 +158,7 @@ impl LocalWrite {
         }
         let context = mem::take(&mut self.result.context);
         let superseded = mem::take(&mut self.result.superseded);
-        cx.reply(Ok(Reply::Write(WriteResult { context, superseded, quorum, ..self.result })));
+        cx.reply(Ok(Reply::Write(WriteResult { context, superseded, quorum, counts: Box::default(), ..self.result })));
     }
 }
 

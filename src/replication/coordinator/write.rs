@@ -304,6 +304,7 @@ impl PendingWrite {
             context = context.awaiting_replaced_dots(newest);
         }
         let result = WriteResult {
+            counts: Box::default(),
             dot: version.map_or(Dot::NONE, |version| version.dot),
             context: context.encode(state.context_key, key),
             superseded: DotList::default(),

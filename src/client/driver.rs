@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sloop_hedging::call::{Attempt, Call, Context, Effect, Id, Input, Profile, Route};
 use sloop_hedging::failure::{Cause, Failure};
-use sloop_wire::message::{ClientRequest, ClientResponse, Reply, ServerError};
+use sloop_wire::message::{ClientRequest, ClientResponse, Reply, Request, ServerError};
 use sloop_wire::types::{Instant as Micros, NodeId, OperationId};
 use smallvec::SmallVec;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -60,6 +60,8 @@ struct Source {
     node: NodeId,
     /// Whether the node has an error of its own for a patch that a lookup has not found.
     reports_not_found: bool,
+    /// Whether the node can decode ranges and conditions.
+    has_queries: bool,
 }
 
 impl<'a> Driver<'a> {
@@ -196,7 +198,11 @@ impl<'a> Driver<'a> {
         let sent_at = self.client.shared.hedger.now();
         let request = self.prepare(attempt, sent_at, handle.remote.has_queries);
         self.flights.push(Flight {
-            source: Source { node, reports_not_found: handle.remote.reports_not_found },
+            source: Source {
+                node,
+                reports_not_found: handle.remote.reports_not_found,
+                has_queries: handle.remote.has_queries,
+            },
             transfers: handle.remote.clock.start_timer(),
             response: handle.submit(request, self.call.deadline().since(sent_at)),
             sent_at,
@@ -249,6 +255,12 @@ impl<'a> Driver<'a> {
         }
         match response {
             Err(error) => self.failed(Some(source), error),
+            Ok(ClientResponse::Single(Err(ServerError::Malformed { .. })))
+                if !source.has_queries && self.request.requests().iter().any(Request::needs_queries) =>
+            {
+                // This is what the upgraded nodes of its cluster reply.
+                self.failed(Some(source), ServerError::NotFinalized { needed: 6, active: 5 }.into())
+            }
             Ok(ClientResponse::Single(Err(error))) => self.failed(Some(source), error.into()),
             Ok(mut response) => {
                 let is_saturated = match &mut response {

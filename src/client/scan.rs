@@ -20,6 +20,9 @@ use super::operation::Entry;
 /// scan tripled the p99 latency of other clients.
 const PAGE_KEYS: u16 = 128;
 
+/// Maximum number of keys on a page with values that need a get of their own. Each may have 10 MiB or more.
+const MAX_GETS: usize = 16;
+
 /// A paginated scan of the keys with a given prefix, created by [`Client::list`].
 ///
 /// A listing returns exactly the keys for which a get would have returned a value when their page was read. A key that
@@ -171,7 +174,13 @@ impl Listing {
     pub async fn next_values(&mut self) -> Result<Option<Vec<Entry>>> {
         loop {
             let (before, left) = (self.cursor().cloned(), self.left);
-            let Some(page) = self.next_entries().await? else { return Ok(None) };
+            let Some(mut page) = self.next_entries().await? else { return Ok(None) };
+            let unread = page.iter().enumerate().filter(|(_, (_, entry))| entry.is_none());
+            if let Some(end) = unread.map(|(index, _)| index).nth(MAX_GETS) {
+                page.truncate(end);
+                self.start = self.cursor().map(|cursor| cursor.after(page[end - 1].0.clone()));
+                self.pages = None;
+            }
             // The listing stays before the page until the gets have succeeded.
             let after = (replace(&mut self.start, before), self.pages.take());
             self.left = left;

@@ -187,7 +187,8 @@ fn listing_sees_a_flush_between_its_pages() {
     let entries = ["a", "b", "c", "d"].map(|name| (key(name), with_value(b"x")));
     let mut readahead = Readahead::new(usize::MAX);
     let mut list = |after| {
-        let scan = scan(LeafSet::ALL, after, ScanMode::WithoutValues { max_live: 1, max_bytes: usize::MAX });
+        let scan =
+            scan(LeafSet::ALL, after, ScanMode::WithoutValues { max_live: 1, max_bytes: usize::MAX, now: WallTime(0) });
         only_tree(&lsm).scan(ring(), scan, vec![], &mut readahead).unwrap().next
     };
     write_keys(&lsm, [&entries[0], &entries[2], &entries[3]]);

@@ -62,7 +62,7 @@ pub(super) fn on_changes(state: &mut ShardState, reply_to: ReplyTo, query: LogQu
 pub(super) fn on_list(state: &mut ShardState, reply_to: ReplyTo, list: List) {
     state.pending_responses.insert(reply_to, PendingResponse::Listing(list.partition));
     let standing = state.voter_standing(list.partition);
-    state.scan(ScanPurpose::ServeList(reply_to.requester, standing), list.scan(state.ring));
+    state.scan(ScanPurpose::ServeList(reply_to.requester, standing), list.scan(state.ring, state.cluster_time()));
 }
 
 /// Responds with the page that the store has scanned.

@@ -112,8 +112,8 @@ async fn range_ends_at_its_limit_and_continues_from_its_cursor() {
     let (_node, client) = start_node().await;
     for prefix in ["{ann}/", "={ann}/"] {
         let name = |n: usize| format!("{prefix}{n:03}");
-        // Every hundredth value is too large to arrive with its key.
-        let value = |n: usize| n.to_string().repeat(if n.is_multiple_of(100) { 40_000 } else { 1 });
+        // Every fifth value is too large to arrive with its key.
+        let value = |n: usize| n.to_string().repeat(if n.is_multiple_of(5) { 33_000 } else { 1 });
         client.put_many((0..300).map(|n| (name(n), value(n)))).await;
         let range = || client.list(prefix).start(name(5)).end(name(290)).reverse();
         let mut newest = range().limit(150);

@@ -7,8 +7,8 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Uri};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use sloop_wire::limits::{MAX_FIELDS, MAX_HASH_FIELDS};
-use sloop_wire::message::{Change, Edit, FieldChange, Patch, PatchTtl, Request, ServerError};
+use sloop_wire::limits::{MAX_FIELDS, MAX_HASH_FIELDS, MAX_VALUE_BYTES};
+use sloop_wire::message::{Change, Edit, FieldChange, Patch, PatchTtl, Request, ServerError, VersionLimit};
 use sloop_wire::types::{Key, Value};
 
 use super::access::AuthorizedRequest;
@@ -93,6 +93,12 @@ fn parse(patch: Patch, headers: &HeaderMap, body: &[u8]) -> Result<Request> {
         let Request::Edit(Edit { change: Change::Patch(patch), .. }) = &mut request else {
             return Err(ApiError::malformed("the field names of an ordinary key are text: omit namesInBase64"));
         };
+        // Each test of a field gets a copy of its name, so the size is checked before that.
+        if patch.bytes() > 2 * MAX_VALUE_BYTES {
+            return Err(
+                ServerError::from(VersionLimit::FieldBytes { bytes: patch.bytes(), max: MAX_VALUE_BYTES }).into()
+            );
+        }
         let tests = patch.condition.iter_mut().flat_map(|condition| condition.alternatives.iter_mut().flatten());
         for name in patch.changes.iter_mut().map(|(name, _)| name).chain(tests.map(|test| &mut test.name)) {
             *name = request::decode_base64("a field name", &String::from_utf8_lossy(name))?.into();

@@ -137,9 +137,11 @@ impl Listing {
         self.awaited.push(replica);
         if replica == cx.state.view.me {
             let purpose = ScanPurpose::List(cx.requester(), self.fanout.attempt);
-            let mut scan = self.key_range().scan(cx.state.ring);
+            let now = cx.state.cluster_time();
+            let mut scan = self.key_range().scan(cx.state.ring, now);
             if self.request.with_values && self.deferred_requests.is_some() {
-                scan.mode = ScanMode::WithSmallValues { max_live: self.request.limit.into(), max_bytes: PAGE_BYTES };
+                scan.mode =
+                    ScanMode::WithSmallValues { max_live: self.request.limit.into(), max_bytes: PAGE_BYTES, now };
                 self.standing = cx.state.voter_standing(self.fanout.partition);
             }
             cx.state.scan(purpose, scan);
@@ -482,6 +484,17 @@ mod tests {
         }
     }
 
+    #[test]
+    fn page_skips_expired_keys_and_ends_before_the_tombstones_behind_it() {
+        // Keys 0 to 3 have expired, 4 and 5 are live, and the others are deleted.
+        let kinds = [7, 7, 7, 7, 1, 1, 3, 3, 3];
+        let [replica, ..] = replicas(&Vec::from_iter((0..).zip(kinds).map(|(n, kind)| (n, 0, kind, [false; 3]))));
+        let (prefix, range) = Default::default();
+        let scan = List { partition: Partition(0), prefix, range, after: None, limit: 2 }.scan(Ring::new(1), NOW);
+        let page = Scanner::read(Ring::new(1), &scan, &replica);
+        assert_eq!((page.entries.len(), page.next), (6, Some(key(5))));
+    }
+
     proptest! {
         #[test]
         fn paginated_listing_matches_a_full_merge(
@@ -502,8 +515,8 @@ mod tests {
                 for (replica, max_bytes) in replicas.iter().zip(page_bytes) {
                     let (range, after) = (range.clone(), after.clone());
                     let list = List { partition: Partition(0), prefix: Bytes::new(), range, after, limit };
-                    let mut scan = list.scan(Ring::new(1));
-                    scan.mode = ScanMode::WithoutValues { max_live: limit.into(), max_bytes };
+                    let mut scan = list.scan(Ring::new(1), NOW);
+                    scan.mode = ScanMode::WithoutValues { max_live: limit.into(), max_bytes, now: NOW };
                     let ScanPage { entries, next, .. } = Scanner::read(Ring::new(1), &scan, replica);
                     pages.push(ReplicaPage { entries, next, voting_epoch: None });
                 }

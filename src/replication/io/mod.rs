@@ -304,11 +304,11 @@ pub enum ScanMode {
     /// known digests were found. The page ends with the key that brings it to `max_bytes`.
     Versions { known: Arc<[u64]>, max_bytes: usize },
     /// All versions, with empty values ([`VersionSet::with_empty_values`]). The page ends after `max_live` keys with a
-    /// value, or at `max_bytes`. Values that have to be read, which large ones do not, count towards `max_bytes` at
-    /// 1/16 of their size.
-    WithoutValues { max_live: usize, max_bytes: usize },
+    /// value that has not expired by `now`, or at `max_bytes`. Values that have to be read, which large ones do not,
+    /// count towards `max_bytes` at 1/16 of their size.
+    WithoutValues { max_live: usize, max_bytes: usize, now: WallTime },
     /// The same, but with values, which count at 1/4 of their size. A large key has only its [head](VersionSet::head).
-    WithSmallValues { max_live: usize, max_bytes: usize },
+    WithSmallValues { max_live: usize, max_bytes: usize, now: WallTime },
 }
 
 /// One page of a scan, in the order of the scan.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sloop_wire::message::KeyRange;
 use sloop_wire::ring::{Partition, Ring};
-use sloop_wire::types::Key;
+use sloop_wire::types::{Key, WallTime};
 
 use crate::causality::VersionSet;
 use crate::causality::entries::EncodedEntry;
@@ -101,10 +101,11 @@ impl Scan {
 }
 
 impl List {
-    /// Converts a listing request into a scan. All replicas use the same limits, so equal data gives equal pages.
-    pub fn scan(self, ring: Ring) -> Scan {
+    /// Converts a listing request into a scan at the cluster time `now`. All replicas use the same limits, so equal
+    /// data gives equal pages.
+    pub fn scan(self, ring: Ring, now: WallTime) -> Scan {
         let List { partition, prefix, range, after, limit } = self;
-        let mode = ScanMode::WithoutValues { max_live: limit.into(), max_bytes: PAGE_BYTES };
+        let mode = ScanMode::WithoutValues { max_live: limit.into(), max_bytes: PAGE_BYTES, now };
         Scan { partition, leaves: LeafSet::of_prefix(ring, &prefix), prefix, range, after, mode }
     }
 }
@@ -117,7 +118,7 @@ pub struct Scanner {
     known: Vec<(u64, usize)>,
     page: ScanPage,
     bytes: usize,
-    /// Number of keys on the page that have a value.
+    /// Number of keys on the page that have a value which has not expired.
     live: usize,
 }
 
@@ -159,8 +160,9 @@ impl Scanner {
         match self.mode {
             ScanMode::Digests { max } => self.push_digest(max, key, &versions),
             ScanMode::Versions { max_bytes, .. } => self.push_versions(max_bytes, key, &versions, None),
-            ScanMode::WithoutValues { max_live, max_bytes } | ScanMode::WithSmallValues { max_live, max_bytes } => {
-                self.push_listed(max_live, max_bytes, key, versions)
+            ScanMode::WithoutValues { max_live, max_bytes, now }
+            | ScanMode::WithSmallValues { max_live, max_bytes, now } => {
+                self.push_listed(max_live, max_bytes, now, key, versions)
             }
         }
     }
@@ -226,6 +228,7 @@ impl Scanner {
         &mut self,
         max_live: usize,
         max_bytes: usize,
+        now: WallTime,
         key: Key,
         mut versions: Arc<VersionSet>,
     ) -> ControlFlow<()> {
@@ -234,12 +237,12 @@ impl Scanner {
             self.bytes += (key.as_bytes().len() + versions.bytes()) / READ_COST_DIVISOR;
             return self.end_if_full(max_bytes, key);
         }
-        let is_live = versions.with_values().next().is_some();
-        if is_live && self.live >= max_live {
+        // Even a tombstone ends a full page, because thousands may follow it.
+        if self.live >= max_live {
             self.page.next = self.page.entries.last().map(|(last, _)| last.clone());
             return ControlFlow::Break(());
         }
-        self.live += usize::from(is_live);
+        self.live += usize::from(versions.is_present(now));
         let is_large = versions.is_large();
         let has_values = matches!(self.mode, ScanMode::WithSmallValues { .. });
         let value_bytes =

@@ -118,7 +118,7 @@ fn only_pages_with_values_read_them() {
     let digest = key_digest(&key("k"), &large);
     let (page, bytes) = scan(ScanMode::Digests { max: 1 });
     assert!(page.digests[0].digest() == digest && bytes < 32);
-    let (page, bytes) = scan(ScanMode::WithoutValues { max_live: 1, max_bytes: 1_000 });
+    let (page, bytes) = scan(ScanMode::WithoutValues { max_live: 1, max_bytes: 1_000, now: WallTime(0) });
     assert!(*page.entries[0].1 == large.with_empty_values() && page.next.is_none() && bytes < 32);
     let (page, bytes) = scan(ScanMode::Versions { known: [digest].into(), max_bytes: 1 });
     assert!(page.matched == [true] && bytes < 32);

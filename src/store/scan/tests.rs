@@ -14,7 +14,7 @@ use sloop_replication::peer::List;
 use sloop_wire::DecodeError;
 use sloop_wire::message::KeyRange;
 use sloop_wire::ring::Partition;
-use sloop_wire::types::Key;
+use sloop_wire::types::{Key, WallTime};
 
 use super::*;
 use crate::fixtures::{key, with_value};
@@ -83,7 +83,7 @@ fn numbered(prefix: &str, count: usize, value_bytes: usize) -> Data {
 }
 
 fn listing(ring: Ring, partition: Partition, prefix: &'static str, limit: u16) -> Scan {
-    List { partition, prefix: prefix.into(), range: KeyRange::default(), after: None, limit }.scan(ring)
+    List { partition, prefix: prefix.into(), range: KeyRange::default(), after: None, limit }.scan(ring, WallTime(0))
 }
 
 fn digests(leaves: LeafSet) -> Scan {
@@ -218,7 +218,7 @@ fn mode() -> impl Strategy<Value = ScanMode> {
     prop_oneof![
         (1..40_usize).prop_map(|max| ScanMode::Digests { max }),
         (1..40_000_usize).prop_map(|max_bytes| ScanMode::Versions { known: [].into(), max_bytes }),
-        (1..40_usize).prop_map(|max_live| ScanMode::WithoutValues { max_live, max_bytes: 10_000 }),
+        (1..40_usize).prop_map(|max_live| ScanMode::WithoutValues { max_live, max_bytes: 10_000, now: WallTime(0) }),
     ]
 }
 

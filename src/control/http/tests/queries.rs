@@ -111,6 +111,14 @@ async fn names_of_a_condition_can_be_in_base64() {
 }
 
 #[tokio::test]
+async fn name_with_many_tests_is_rejected_before_it_is_decoded() {
+    let server = TestServer::start(None).await;
+    let (name, tests) = ("!".repeat(100_000), vec![r#""exists": true"#; 1_000].join(","));
+    let body = format!(r#"{{"namesInBase64": true, "if": {{"{name}": {{{tests}}}}}, "replace": true}}"#);
+    server.send(Method::PATCH, "/kv/=k", &[], body).await.assert_error(StatusCode::CONFLICT, "100000000 bytes");
+}
+
+#[tokio::test]
 async fn invalid_conditional_patches_write_nothing() {
     let server = TestServer::start(None).await;
     server.put_text("/kv/=text", "text").await;

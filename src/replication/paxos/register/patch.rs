@@ -72,14 +72,15 @@ pub(super) fn condition_failed(context: Bytes, stored: Option<&[u8]>) -> ServerE
     ServerError::ConditionFailed { context, fields: fields.map(Arc::new) }
 }
 
-/// Drops the fields of the oldest results until the others fit. Their verdicts stay, so no patch applies twice.
+/// Drops the fields of the oldest results until the others fit, and those of rejections before any counts. The verdicts
+/// stay, so no patch applies twice.
 pub(super) fn evict_fields(results: &mut [OperationResult]) {
     let bytes = |result: &OperationResult| result.fields.as_ref().map_or(0, |fields| fields.len());
     if results.iter().map(bytes).sum::<usize>() <= MAX_STORED_FIELDS_BYTES {
         return;
     }
     let mut newest_first = Vec::from_iter(results.iter_mut().filter(|result| result.fields.is_some()));
-    newest_first.sort_by_key(|result| Reverse((result.decided_at, result.revision)));
+    newest_first.sort_by_key(|result| Reverse((result.is_applied(), result.decided_at, result.revision)));
     let mut total = 0;
     for result in newest_first {
         total += bytes(result);

@@ -599,6 +599,18 @@ fn failed_condition_reports_fields_that_are_not_too_large() {
 }
 
 #[test]
+fn failed_conditions_do_not_evict_counts() {
+    let mut k = TestKey::new();
+    let add = numbered(patch("n", FieldChange::Add(1), WriteMode::Blind), 1, 1);
+    let set = numbered(patch("a", FieldChange::Set(value(&"x".repeat(1_000))), WriteMode::Blind), 2, 1);
+    k.run_batch(&[add.clone(), set]);
+    k.sleep(1);
+    let take = patch_if(Condition::field("a").is_missing(), "n", FieldChange::Add(1));
+    k.run_batch(&Vec::from_iter((3..300).map(|writer| retry(&numbered(take.clone(), writer, 1)))));
+    assert_eq!(counts(k.run(&retry(&add))), [1]);
+}
+
+#[test]
 fn mode_of_a_patch_is_checked_before_its_condition() {
     let request = patch("a", FieldChange::Add(1), WriteMode::Present);
     let request = request.with_condition(Some(Condition::field("a").is_missing()), false).unwrap();

@@ -90,7 +90,10 @@ fn scans_find_ingested_keys_without_entries() {
     }
     assert_eq!((engine.memtable.keys(), engine.summary().keys), (0, keys.len() as u64));
 
-    let modes = [ScanMode::Digests { max: 100 }, ScanMode::WithoutValues { max_live: 100, max_bytes: 100_000 }];
+    let modes = [
+        ScanMode::Digests { max: 100 },
+        ScanMode::WithoutValues { max_live: 100, max_bytes: 100_000, now: WallTime(0) },
+    ];
     for mode in modes {
         for after in keys.iter().cloned().map(Some).chain([None]) {
             for (prefix, leaves) in [("", LeafSet::ALL), ("b", LeafSet::ALL), ("", LeafSet(0x0f0f_0f0f_0f0f_0f0f))] {
@@ -336,7 +339,7 @@ fn scan(partition: Partition, prefix: &'static str) -> Scan {
 fn scan_takes_one_page_of_unflushed_keys() {
     let (mut engine, mut shard) = setup();
     let name = |n: u32| format!("{{tag}}{n:02}");
-    let mode = ScanMode::WithoutValues { max_live: 3, max_bytes: usize::MAX };
+    let mode = ScanMode::WithoutValues { max_live: 3, max_bytes: usize::MAX, now: WallTime(0) };
     let page = Scan { after: Some(key(&name(10))), mode, ..scan(ring().partition(&key("{tag}")), "{tag}") };
     assert!(engine.is_empty_scan(&page));
     for (first, expected) in [(0, [12, 15, 18, 21]), (1, [12, 13, 15, 16]), (2, [11, 12, 13, 14])] {

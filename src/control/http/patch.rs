@@ -16,7 +16,7 @@ use super::condition::ConditionJson;
 use super::request::{self, WriteOptions};
 use super::{ApiError, Result, kv, response};
 
-const FORM: &str = r#"{"set": {"NAME": "TEXT"}, "setBase64": {..}, "remove": ["NAME"], "add": {"NAME": 1}}"#;
+const FORM: &str = r#"{"set": {"NAME": "TEXT"}, "setBase64": {..}, "remove": ["NAME"], "add": {"NAME": 1}, "if": {..}, "replace": true}"#;
 
 /// Changes to fields, which a patch with a TTL can omit. Each name may occur only once.
 #[derive(Deserialize)]

@@ -387,7 +387,6 @@ fn wait_while(mut condition: impl FnMut() -> bool, is_closed: &AtomicBool) -> bo
 mod tests {
     use sloop_replication::ids::{LogId, Lsn};
     use sloop_replication::io::ScanMode;
-    use sloop_replication::merkle::LeafSet;
 
     use super::*;
     use crate::fixtures::TIMEOUT;

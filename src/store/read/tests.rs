@@ -6,6 +6,7 @@ use std::sync::Arc;
 use sloop_replication::io::{Scan, ScanMode};
 use sloop_replication::limits::MIN_LARGE_SET_BYTES;
 use sloop_replication::merkle::{LeafDelta, key_digest};
+use sloop_wire::types::WallTime;
 
 use super::*;
 use crate::fixtures::{Encoded, TestShard, entries, key, ring, versions_of};

@@ -22,7 +22,7 @@ pub struct FieldsJson<'a> {
 
 /// The values of some fields.
 #[derive(Debug, Default, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(description = ""))]
 #[serde(rename_all = "camelCase")]
 pub struct FieldValues<'a> {
     /// The latest value of each field, if it is UTF-8.

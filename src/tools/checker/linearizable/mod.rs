@@ -58,7 +58,7 @@ pub enum Request {
     /// key.
     Add {
         delta: i64,
-        #[serde(default)]
+        #[serde(default, skip_serializing_if = "Condition::is_always")]
         condition: Condition,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ttl_ms: Option<u64>,
@@ -92,6 +92,12 @@ pub enum Condition {
     AtLeast(i64),
     /// The key has no value, or a decimal number below this one.
     AbsentOrBelow(i64),
+}
+
+impl Condition {
+    fn is_always(&self) -> bool {
+        *self == Condition::Always
+    }
 }
 
 /// A definite reply.

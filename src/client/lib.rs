@@ -44,7 +44,7 @@ mod tests;
 struct Manual;
 
 pub use sloop_wire::message::{
-    Condition, ConditionField, ContextError, EditError, EditResult, NodeInfo, Operand, OperationNumber, Precondition,
+    Condition, ConditionField, ContextError, EditError, EditResult, Literal, NodeInfo, OperationNumber, Precondition,
     QuorumReport, ServerError, Sibling, VersionLimit, WriteMode, WriteResult,
 };
 #[doc(hidden)]

@@ -12,13 +12,13 @@ use bytes::{BufMut, BytesMut};
 
 use crate::codec::{DecodeError, Reader, Result, put_bytes32, put_list, unknown_tag};
 use crate::limits::{MAX_CONDITION_TESTS, MAX_VALUE_BYTES};
-use crate::message::{Comparison, Condition, FieldTest, FoundFields, Operand, Predicate};
+use crate::message::{Comparison, Condition, FieldTest, FoundFields, Literal, Predicate};
 
 pub(crate) fn condition_bytes(condition: &Condition) -> usize {
     let operand_bytes = |test: &FieldTest| match &test.predicate {
         Predicate::Exists(_) => 0,
-        Predicate::Compare(_, Operand::Integer(_)) => 1 + 8,
-        Predicate::Compare(_, Operand::Bytes(bytes)) => 1 + 4 + bytes.len(),
+        Predicate::Compare(_, Literal::Integer(_)) => 1 + 8,
+        Predicate::Compare(_, Literal::Bytes(bytes)) => 1 + 4 + bytes.len(),
     };
     let tests: usize = condition.tests().map(|test| 4 + test.name.len() + 1 + operand_bytes(test)).sum();
     4 + 4 * condition.alternatives.len() + tests
@@ -32,11 +32,11 @@ fn put_test(out: &mut BytesMut, test: &FieldTest) {
     put_bytes32(out, &test.name);
     match &test.predicate {
         Predicate::Exists(exists) => out.put_u8(u8::from(!exists)),
-        Predicate::Compare(comparison, Operand::Integer(number)) => {
+        Predicate::Compare(comparison, Literal::Integer(number)) => {
             out.put_slice(&[*comparison as u8, 0]);
             out.put_i64_le(*number);
         }
-        Predicate::Compare(comparison, Operand::Bytes(bytes)) => {
+        Predicate::Compare(comparison, Literal::Bytes(bytes)) => {
             out.put_slice(&[*comparison as u8, 1]);
             put_bytes32(out, bytes);
         }
@@ -65,9 +65,9 @@ fn get_test(from: &mut Reader) -> Result<FieldTest> {
             let known = Comparison::ALL.iter().find(|(comparison, _)| *comparison as u8 == tag);
             let (comparison, _) = known.ok_or_else(|| unknown_tag("operator", tag))?;
             let operand = if from.flag("kind of operand")? {
-                Operand::Bytes(from.value()?.bytes().clone())
+                Literal::Bytes(from.value()?.bytes().clone())
             } else {
-                Operand::Integer(from.u64("operand")?.cast_signed())
+                Literal::Integer(from.u64("operand")?.cast_signed())
             };
             Predicate::Compare(*comparison, operand)
         }

@@ -16,7 +16,7 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
 use sloop_wire::limits::MAX_CONDITION_TESTS;
-use sloop_wire::message::{Comparison, Condition, FieldTest, Operand, Predicate};
+use sloop_wire::message::{Comparison, Condition, FieldTest, Literal, Predicate};
 
 use super::BASE64;
 
@@ -30,11 +30,11 @@ struct Tests(Vec<FieldTest>);
 /// The tests of one field.
 struct Predicates(Vec<Predicate>);
 
-struct OperandJson(Operand);
+struct LiteralJson(Literal);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Base64Operand {
+struct Base64Literal {
     base64: String,
 }
 
@@ -129,7 +129,7 @@ impl<'de> Visitor<'de> for Parser<Predicates> {
         let mut predicates = Vec::new();
         while let Some(operator) = members.next_key::<String>()? {
             predicates.push(match Comparison::ALL.iter().find(|(_, symbol)| *symbol == operator) {
-                Some((comparison, _)) => Predicate::Compare(*comparison, members.next_value::<OperandJson>()?.0),
+                Some((comparison, _)) => Predicate::Compare(*comparison, members.next_value::<LiteralJson>()?.0),
                 None if operator == "exists" => Predicate::Exists(members.next_value()?),
                 None => {
                     let operator = &operator[..operator.floor_char_boundary(20)];
@@ -143,33 +143,33 @@ impl<'de> Visitor<'de> for Parser<Predicates> {
     }
 }
 
-impl<'de> Deserialize<'de> for OperandJson {
+impl<'de> Deserialize<'de> for LiteralJson {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(parser::<Operand>()).map(OperandJson)
+        deserializer.deserialize_any(parser::<Literal>()).map(LiteralJson)
     }
 }
 
-impl<'de> Visitor<'de> for Parser<Operand> {
-    type Value = Operand;
+impl<'de> Visitor<'de> for Parser<Literal> {
+    type Value = Literal;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(r#"a signed 64-bit integer, a string or {"base64": ".."}"#)
     }
 
-    fn visit_i64<E: Error>(self, number: i64) -> Result<Operand, E> {
-        Ok(Operand::Integer(number))
+    fn visit_i64<E: Error>(self, number: i64) -> Result<Literal, E> {
+        Ok(Literal::Integer(number))
     }
 
-    fn visit_u64<E: Error>(self, number: u64) -> Result<Operand, E> {
-        i64::try_from(number).map(Operand::Integer).map_err(|_| E::invalid_value(Unexpected::Unsigned(number), &self))
+    fn visit_u64<E: Error>(self, number: u64) -> Result<Literal, E> {
+        i64::try_from(number).map(Literal::Integer).map_err(|_| E::invalid_value(Unexpected::Unsigned(number), &self))
     }
 
-    fn visit_str<E: Error>(self, text: &str) -> Result<Operand, E> {
+    fn visit_str<E: Error>(self, text: &str) -> Result<Literal, E> {
         Ok(text.into())
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, members: A) -> Result<Operand, A::Error> {
-        let Base64Operand { base64 } = Deserialize::deserialize(MapAccessDeserializer::new(members))?;
+    fn visit_map<A: MapAccess<'de>>(self, members: A) -> Result<Literal, A::Error> {
+        let Base64Literal { base64 } = Deserialize::deserialize(MapAccessDeserializer::new(members))?;
         let bytes = BASE64.decode(base64).map_err(|error| A::Error::custom(format!("invalid base64: {error}")))?;
         Ok(Bytes::from(bytes).into())
     }

@@ -16,7 +16,10 @@ use super::condition::ConditionJson;
 use super::request::{self, WriteOptions};
 use super::{ApiError, Result, kv, response};
 
-const FORM: &str = r#"{"set": {"NAME": "TEXT"}, "setBase64": {..}, "remove": ["NAME"], "add": {"NAME": 1}, "if": {..}, "replace": true}"#;
+const FORM: &str = concat!(
+    r#"{"set": {"NAME": "TEXT"}, "setBase64": {..}, "remove": ["NAME"], "add": {"NAME": 1}, "#,
+    r#""if": {"NAME": {">=": 1}}, "replace": true}"#
+);
 
 /// Changes to fields, which a patch with a TTL can omit. Each name may occur only once.
 #[derive(Deserialize)]

@@ -5,7 +5,7 @@
 
 use sloop_checker::linearizable::Condition as Meaning;
 use sloop_wire::message::{
-    Condition, Expiry, FieldChange, Operand, Patch, PatchTtl, Predicate, Request, WriteMode, hash, parse_integer,
+    Condition, Expiry, FieldChange, Literal, Patch, PatchTtl, Predicate, Request, WriteMode, hash, parse_integer,
 };
 use sloop_wire::types::{Key, Value};
 
@@ -79,8 +79,8 @@ fn random_condition(newest: i64, rng: &mut SimRng) -> Option<Condition> {
 /// Returns what a [`random_condition`] means for the register.
 pub(crate) fn meaning(condition: &Condition) -> Meaning {
     match Vec::from_iter(condition.tests().map(|test| &test.predicate))[..] {
-        [Predicate::Compare(_, Operand::Integer(bound)), Predicate::Exists(true)] => Meaning::AtLeast(*bound),
-        [Predicate::Exists(false), Predicate::Compare(_, Operand::Integer(bound))] => Meaning::AbsentOrBelow(*bound),
+        [Predicate::Compare(_, Literal::Integer(bound)), Predicate::Exists(true)] => Meaning::AtLeast(*bound),
+        [Predicate::Exists(false), Predicate::Compare(_, Literal::Integer(bound))] => Meaning::AbsentOrBelow(*bound),
         _ => unreachable!("no client sends {condition:?}"),
     }
 }

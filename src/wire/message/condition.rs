@@ -44,10 +44,10 @@ pub enum Predicate {
     /// The field exists, or for `false` does not.
     Exists(bool),
     /// The value compares like this with the operand.
-    Compare(Comparison, Operand),
+    Compare(Comparison, Literal),
 }
 
-/// An operator that compares the value of a field with an [`Operand`].
+/// An operator that compares the value of a field with a [`Literal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants are self-explanatory")]
 pub enum Comparison {
@@ -62,7 +62,7 @@ pub enum Comparison {
 /// What a [`Condition`] compares a field with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
-pub enum Operand {
+pub enum Literal {
     /// The field compares as a decimal 64-bit integer.
     Integer(i64),
     /// The field compares byte by byte.
@@ -116,8 +116,8 @@ impl Condition {
     pub(super) fn bytes(&self) -> usize {
         let operand_bytes = |test: &FieldTest| match &test.predicate {
             Predicate::Exists(_) => 0,
-            Predicate::Compare(_, Operand::Integer(_)) => size_of::<i64>(),
-            Predicate::Compare(_, Operand::Bytes(bytes)) => bytes.len(),
+            Predicate::Compare(_, Literal::Integer(_)) => size_of::<i64>(),
+            Predicate::Compare(_, Literal::Bytes(bytes)) => bytes.len(),
         };
         self.tests().map(|test| test.name.len() + operand_bytes(test)).sum()
     }
@@ -151,32 +151,32 @@ impl ConditionField {
     }
 
     /// Tests that the field equals `operand`.
-    pub fn eq(&self, operand: impl Into<Operand>) -> Condition {
+    pub fn eq(&self, operand: impl Into<Literal>) -> Condition {
         self.test(Predicate::Compare(Comparison::Equal, operand.into()))
     }
 
     /// Tests that the field is missing, or does not equal `operand`.
-    pub fn ne(&self, operand: impl Into<Operand>) -> Condition {
+    pub fn ne(&self, operand: impl Into<Literal>) -> Condition {
         self.test(Predicate::Compare(Comparison::NotEqual, operand.into()))
     }
 
     /// Tests that the field is less than `operand`.
-    pub fn lt(&self, operand: impl Into<Operand>) -> Condition {
+    pub fn lt(&self, operand: impl Into<Literal>) -> Condition {
         self.test(Predicate::Compare(Comparison::Less, operand.into()))
     }
 
     /// Tests that the field is at most `operand`.
-    pub fn le(&self, operand: impl Into<Operand>) -> Condition {
+    pub fn le(&self, operand: impl Into<Literal>) -> Condition {
         self.test(Predicate::Compare(Comparison::LessOrEqual, operand.into()))
     }
 
     /// Tests that the field is greater than `operand`.
-    pub fn gt(&self, operand: impl Into<Operand>) -> Condition {
+    pub fn gt(&self, operand: impl Into<Literal>) -> Condition {
         self.test(Predicate::Compare(Comparison::Greater, operand.into()))
     }
 
     /// Tests that the field is at least `operand`.
-    pub fn ge(&self, operand: impl Into<Operand>) -> Condition {
+    pub fn ge(&self, operand: impl Into<Literal>) -> Condition {
         self.test(Predicate::Compare(Comparison::GreaterOrEqual, operand.into()))
     }
 
@@ -189,8 +189,8 @@ impl FieldTest {
     fn digest(&self) -> u64 {
         let (operator, kind, operand) = match &self.predicate {
             Predicate::Exists(exists) => (0, 0, u64::from(*exists)),
-            Predicate::Compare(comparison, Operand::Integer(number)) => (*comparison as u64, 0, number.cast_unsigned()),
-            Predicate::Compare(comparison, Operand::Bytes(bytes)) => (*comparison as u64, 1, seahash::hash(bytes)),
+            Predicate::Compare(comparison, Literal::Integer(number)) => (*comparison as u64, 0, number.cast_unsigned()),
+            Predicate::Compare(comparison, Literal::Bytes(bytes)) => (*comparison as u64, 1, seahash::hash(bytes)),
         };
         seahash::hash([seahash::hash(&self.name), operator, kind, operand].map(u64::to_le_bytes).as_flattened())
     }
@@ -200,10 +200,10 @@ impl Predicate {
     fn holds(&self, value: Option<&[u8]>) -> bool {
         match self {
             Predicate::Exists(exists) => value.is_some() == *exists,
-            Predicate::Compare(comparison, Operand::Integer(operand)) => {
+            Predicate::Compare(comparison, Literal::Integer(operand)) => {
                 comparison.holds(value.and_then(parse_integer).map(|number| number.cmp(operand)))
             }
-            Predicate::Compare(comparison, Operand::Bytes(operand)) => {
+            Predicate::Compare(comparison, Literal::Bytes(operand)) => {
                 comparison.holds(value.map(|bytes| bytes.cmp(&operand[..])))
             }
         }
@@ -235,33 +235,33 @@ impl Comparison {
     }
 }
 
-impl From<i64> for Operand {
-    fn from(number: i64) -> Operand {
-        Operand::Integer(number)
+impl From<i64> for Literal {
+    fn from(number: i64) -> Literal {
+        Literal::Integer(number)
     }
 }
 
-impl From<i32> for Operand {
-    fn from(number: i32) -> Operand {
-        Operand::Integer(number.into())
+impl From<i32> for Literal {
+    fn from(number: i32) -> Literal {
+        Literal::Integer(number.into())
     }
 }
 
-impl From<&str> for Operand {
-    fn from(text: &str) -> Operand {
-        Operand::Bytes(Bytes::copy_from_slice(text.as_bytes()))
+impl From<&str> for Literal {
+    fn from(text: &str) -> Literal {
+        Literal::Bytes(Bytes::copy_from_slice(text.as_bytes()))
     }
 }
 
-impl From<String> for Operand {
-    fn from(text: String) -> Operand {
-        Operand::Bytes(text.into())
+impl From<String> for Literal {
+    fn from(text: String) -> Literal {
+        Literal::Bytes(text.into())
     }
 }
 
-impl From<Bytes> for Operand {
-    fn from(bytes: Bytes) -> Operand {
-        Operand::Bytes(bytes)
+impl From<Bytes> for Literal {
+    fn from(bytes: Bytes) -> Literal {
+        Literal::Bytes(bytes)
     }
 }
 
@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     /// Returns the symbols of the comparisons that hold for a field.
-    fn holding(value: Option<&str>, operand: impl Into<Operand>) -> String {
+    fn holding(value: Option<&str>, operand: impl Into<Literal>) -> String {
         let operand = operand.into();
         let holds = |comparison| Predicate::Compare(comparison, operand.clone()).holds(value.map(str::as_bytes));
         Vec::from_iter(Comparison::ALL.iter().filter(|(it, _)| holds(*it)).map(|(_, symbol)| *symbol)).join(" ")

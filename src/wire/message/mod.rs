@@ -20,7 +20,7 @@ mod ring_map;
 mod write_mode;
 
 pub use changes::{CatchUpStatus, ChangedKeys, ListChanges};
-pub use condition::{Comparison, Condition, ConditionField, FieldTest, FoundFields, Operand, Predicate};
+pub use condition::{Comparison, Condition, ConditionField, FieldTest, FoundFields, Literal, Predicate};
 pub use copy::{KeyCopy, SavedValue};
 pub use edit::{Change, Edit, EditError, EditResult, SetCondition, TouchCondition, parse_integer};
 pub use error::{ContextError, Precondition, ServerError, VersionLimit, describe_failed_write};

@@ -13,7 +13,7 @@ use sloop_wire::handshake::{
 use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::message::{
     Change, ClientRequest, ClientResponse, Comparison, Condition, ContextError, Delete, Edit, Expiry, Field,
-    FieldChange, FieldTest, Get, HashPatch, KeyCopy, KeyRange, ListKeys, NodeInfo, Operand, OperationNumber, Outcome,
+    FieldChange, FieldTest, Get, HashPatch, KeyCopy, KeyRange, ListKeys, Literal, NodeInfo, OperationNumber, Outcome,
     Page, Patch, PatchTtl, Precondition, Predicate, Put, QuorumReport, ReadResult, Refusal, Reply, Request,
     RequestOptions, RingMap, RingNode, SavedValue, SendTime, ServerError, SetCondition, Sibling, TouchCondition,
     VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
@@ -278,7 +278,7 @@ fn field_name() -> BoxedStrategy<Arc<[u8]>> {
 }
 
 fn hash_patch() -> BoxedStrategy<HashPatch> {
-    let operand = prop_oneof![any::<i64>().prop_map(Operand::Integer), bytes(0..9).prop_map(Operand::Bytes)];
+    let operand = prop_oneof![any::<i64>().prop_map(Literal::Integer), bytes(0..9).prop_map(Literal::Bytes)];
     let compare = (select(&Comparison::ALL), operand).prop_map(|((it, _), operand)| Predicate::Compare(it, operand));
     let predicate = prop_oneof![any::<bool>().prop_map(Predicate::Exists), compare];
     let test = (field_name(), predicate).prop_map(|(name, predicate)| FieldTest { name, predicate });

@@ -290,8 +290,8 @@ fn requests() -> Vec<Sample> {
         ("b".into(), FieldChange::Remove),
         ("c".into(), FieldChange::Add(-2)),
     ];
-    let (left, owner) = (Condition::field("left"), Condition::field("owner"));
-    let condition = left.ge(1).and(owner.ne("ann")).or(left.is_missing());
+    let (left, buyer) = (Condition::field("left"), Condition::field("buyer"));
+    let condition = left.ge(1).and(buyer.ne("ann")).or(left.is_missing());
     let buy = Patch::new(key("=item"), vec![("left".into(), FieldChange::Add(-1))]).into_request(WriteMode::Blind);
     let range = ListKeys { range: key_range(), prefix: "{ann}/".into(), ..list(None) };
     let single = |name, request| Sample::request(name, ClientRequest::Single(request));

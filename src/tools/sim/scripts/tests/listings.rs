@@ -113,7 +113,7 @@ fn reverse_range_merges_replicas_that_have_missed_writes_and_deletes() {
 > delete {prefix}5 at replica1 -> written
 > kill replica1
 > start replica3
-> list {prefix} reverse limit 2 at replica3 -> listed \"{prefix}4\"|\"{prefix}3\""
+> list {prefix} reverse limit 3 at replica3 -> listed \"{prefix}4\"|\"{prefix}3\""
         ));
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sloop_hedging::call::{Attempt, Call, Context, Effect, Id, Input, Profile, Route};
 use sloop_hedging::failure::{Cause, Failure};
-use sloop_wire::message::{ClientRequest, ClientResponse, Reply, ServerError};
+use sloop_wire::message::{ClientRequest, ClientResponse, Reply, Request, ServerError};
 use sloop_wire::types::{Instant as Micros, NodeId, OperationId};
 use smallvec::SmallVec;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -60,6 +60,8 @@ struct Source {
     node: NodeId,
     /// Whether the node has an error of its own for a patch that a lookup has not found.
     reports_not_found: bool,
+    /// Whether the node can decode ranges and conditions.
+    has_queries: bool,
 }
 
 impl<'a> Driver<'a> {
@@ -194,9 +196,13 @@ impl<'a> Driver<'a> {
         };
         trace!(node = handle.remote.address, "sending");
         let sent_at = self.client.shared.hedger.now();
-        let request = self.prepare(attempt, sent_at);
+        let request = self.prepare(attempt, sent_at, handle.remote.has_queries);
         self.flights.push(Flight {
-            source: Source { node, reports_not_found: handle.remote.reports_not_found },
+            source: Source {
+                node,
+                reports_not_found: handle.remote.reports_not_found,
+                has_queries: handle.remote.has_queries,
+            },
             transfers: handle.remote.clock.start_timer(),
             response: handle.submit(request, self.call.deadline().since(sent_at)),
             sent_at,
@@ -205,13 +211,16 @@ impl<'a> Driver<'a> {
         Effect::Wait
     }
 
-    fn prepare(&mut self, attempt: Attempt, now: Micros) -> ClientRequest {
+    fn prepare(&mut self, attempt: Attempt, now: Micros, has_queries: bool) -> ClientRequest {
         if attempt.has_new_number {
             self.number = self.writer.map(Writer::next_id);
         }
         let mut prepared = self.request.clone();
         for request in requests_mut(&mut prepared) {
             attempt.apply(request, now);
+            if !has_queries {
+                request.omit_counts();
+            }
             if self.number.is_some()
                 && let Some(operation) = request.operation_mut()
             {
@@ -246,6 +255,12 @@ impl<'a> Driver<'a> {
         }
         match response {
             Err(error) => self.failed(Some(source), error),
+            Ok(ClientResponse::Single(Err(ServerError::Malformed { .. })))
+                if !source.has_queries && self.request.requests().iter().any(Request::needs_queries) =>
+            {
+                // This is what the upgraded nodes of its cluster reply.
+                self.failed(Some(source), ServerError::NotFinalized { needed: 6, active: 5 }.into())
+            }
             Ok(ClientResponse::Single(Err(error))) => self.failed(Some(source), error.into()),
             Ok(mut response) => {
                 let is_saturated = match &mut response {

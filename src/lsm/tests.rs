@@ -1,7 +1,6 @@
 use std::ops::Bound;
 use std::{fs, io};
 
-use bytes::Bytes;
 use rustix::io::Errno;
 use sloop_replication::io::{Hint, KeyDigest, Scan, ScanMode};
 use sloop_replication::merkle::{LeafIndex, LeafSet, key_digest};
@@ -117,7 +116,7 @@ pub(super) fn dir_size(dir: &Path) -> u64 {
 }
 
 fn scan(leaves: LeafSet, after: Option<Key>, mode: ScanMode) -> Scan {
-    Scan { partition: Partition(0), prefix: Bytes::new(), leaves, after, mode }
+    Scan { leaves, after, ..Scan::new(Partition(0), mode) }
 }
 
 /// Returns `keys` keys of partition 0 with their versions, in storage order.
@@ -188,7 +187,8 @@ fn listing_sees_a_flush_between_its_pages() {
     let entries = ["a", "b", "c", "d"].map(|name| (key(name), with_value(b"x")));
     let mut readahead = Readahead::new(usize::MAX);
     let mut list = |after| {
-        let scan = scan(LeafSet::ALL, after, ScanMode::WithoutValues { max_live: 1, max_bytes: usize::MAX });
+        let scan =
+            scan(LeafSet::ALL, after, ScanMode::WithoutValues { max_live: 1, max_bytes: usize::MAX, now: WallTime(0) });
         only_tree(&lsm).scan(ring(), scan, vec![], &mut readahead).unwrap().next
     };
     write_keys(&lsm, [&entries[0], &entries[2], &entries[3]]);

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sloop_wire::message::{Outcome, Request};
+use sloop_wire::message::{KeyRange, Outcome, Request};
 use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
@@ -277,13 +277,15 @@ pub struct SenderState {
     pub is_second_hop: bool,
 }
 
-/// A range scan of one partition. A listing is in key order, and any other scan in storage order ([`Scan::position`]).
+/// A range scan of one partition. A listing is in key order, and any other scan in storage order ([`Scan::order`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scan {
     /// The partition.
     pub partition: Partition,
     /// Read only keys that start with this prefix.
     pub prefix: Bytes,
+    /// Read only keys within these bounds. Only a listing may be in reverse.
+    pub range: KeyRange,
     /// Read only keys under these leaves of the partition's tree.
     pub leaves: LeafSet,
     /// Read only keys after this one, in the order of the scan.
@@ -302,11 +304,11 @@ pub enum ScanMode {
     /// known digests were found. The page ends with the key that brings it to `max_bytes`.
     Versions { known: Arc<[u64]>, max_bytes: usize },
     /// All versions, with empty values ([`VersionSet::with_empty_values`]). The page ends after `max_live` keys with a
-    /// value, or at `max_bytes`. Values that have to be read, which large ones do not, count towards `max_bytes` at
-    /// 1/16 of their size.
-    WithoutValues { max_live: usize, max_bytes: usize },
+    /// value that has not expired by `now`, or at `max_bytes`. Values that have to be read, which large ones do not,
+    /// count towards `max_bytes` at 1/16 of their size.
+    WithoutValues { max_live: usize, max_bytes: usize, now: WallTime },
     /// The same, but with values, which count at 1/4 of their size. A large key has only its [head](VersionSet::head).
-    WithSmallValues { max_live: usize, max_bytes: usize },
+    WithSmallValues { max_live: usize, max_bytes: usize, now: WallTime },
 }
 
 /// One page of a scan, in the order of the scan.

@@ -30,6 +30,7 @@
 //! 0x39  gather    partition u16, barrier u64, topology u64, flags u8 (1 from replicas too)
 //! 0x3a  counted   as compare
 //! 0x3b  relay     node u64, kind u8 (merge, offer, pull or a comparison), body of that request
+//! 0x3f  range     as list, then start, end, flags u8 (as in client request 0x12)
 //!
 //! kind  response  body
 //! 0xa0  stored

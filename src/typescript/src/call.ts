@@ -3,6 +3,7 @@
  * src/tools/system-tests/clients/scenarios.toml tests both.
  */
 
+import { type FieldsJson, toFields } from './entry.ts'
 import { AbortError, CursorExpiredError, PreconditionFailedError, SloopError, UnavailableError } from './errors.ts'
 import type { Response } from './node.ts'
 import type { Query, Request } from './requests.ts'
@@ -11,7 +12,7 @@ import type { Query, Request } from './requests.ts'
 const MIN_DEADLINE = 500
 const MAX_DEADLINE = 60_000
 
-interface Failure {
+interface Failure extends FieldsJson {
   error?: string
   mayHaveWritten?: boolean
   settled?: boolean
@@ -94,7 +95,10 @@ export class Call {
     // A `=` key has recorded this verdict, so no earlier attempt can apply any more.
     else if (failure.settled) this.#isUnknown = false
     const message = this.#describe(reason)
-    if (status === 412) throw new PreconditionFailedError(message, BigInt(failure.revision ?? 0), this.#details())
+    if (status === 412) {
+      const fields = failure.fields && toFields(failure)
+      throw new PreconditionFailedError(message, BigInt(failure.revision ?? 0), this.#details(), fields)
+    }
     throw new (status === 410 ? CursorExpiredError : SloopError)(message, this.#details())
   }
 

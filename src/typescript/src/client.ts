@@ -1,14 +1,18 @@
+import { inspect } from 'node:util'
+
 import { fromBase64, toText } from './bytes.ts'
 import { type Entry, type EntryJson, toEntry, toWriteResult, type WriteJson, type WriteResult } from './entry.ts'
 import { acquire, Lease, type Lock } from './lock.ts'
 import * as requests from './requests.ts'
 import type {
-  AddOptions, CallOptions, DeleteOptions, GetOptions, Patch, PatchOptions, PutOptions, Query, ReadOptions, WriteOptions,
+  AddOptions, CallOptions, DeleteOptions, GetOptions, ListOptions, Patch, PatchOptions, PutOptions, Query, WriteOptions,
 } from './requests.ts'
 import { type ClientOptions, pause, Transport } from './transport.ts'
 
 /** Number of keys per request of `getMany`, whose response has to fit into memory. */
 const BATCH_KEYS = 100
+/** The maximum number of keys in one page of a listing. */
+const PAGE_KEYS = 1000
 /** How long a node collects the keys of one page, in milliseconds. */
 const PAGE_TIME = 2000
 /** The milliseconds between the requests of a consumer that has caught up. */
@@ -44,11 +48,12 @@ export interface ChangePage {
   waitingFor: string[]
 }
 
-interface PageJson {
-  keys: { keyBase64: string }[]
+interface KeyJson {
+  keyBase64: string
 }
 
-interface ChangesJson extends PageJson {
+interface ChangesJson {
+  keys: KeyJson[]
   cursor: string
   complete: boolean
   more: boolean
@@ -92,7 +97,7 @@ export class Client implements Disposable {
     return toWriteResult(await this.#transport.send<WriteJson>(requests.put(key, value, options)))
   }
 
-  /** Sets and removes fields, and adds to counters. */
+  /** Sets and removes fields, and adds to counters. On a `=` key, it can depend on them, and returns the `counts`. */
   async patch(key: string, changes: Patch, options: PatchOptions = {}): Promise<WriteResult> {
     return toWriteResult(await this.#transport.send<WriteJson>(requests.patch(key, changes, options)))
   }
@@ -114,15 +119,19 @@ export class Client implements Disposable {
     return (await this.#transport.send<{ ok?: boolean }>(request)).ok === true
   }
 
-  /** Yields the keys that start with a prefix, ordered by partition. The timeout applies to each page. */
-  async *list(prefix = '', options: ReadOptions = {}): AsyncGenerator<string, void> {
-    let cursor: string | undefined
-    do {
-      const query = { prefix, cursor, r: options.quorum }
-      const page = await this.#page<PageJson & { next: string | null }>('/kv/', query, options)
-      yield* keysOf(page)
-      cursor = page.next ?? undefined
-    } while (cursor !== undefined)
+  /**
+   * Yields the keys that start with a prefix, ordered by partition and then by key. Keys with one hash tag share a
+   * partition. The timeout applies to each page.
+   */
+  async *list(prefix = '', options: ListOptions = {}): AsyncGenerator<string, void> {
+    for await (const page of this.#listing<KeyJson>({ prefix }, options)) yield* page.map(keyOf)
+  }
+
+  /** Yields the entry of each key that `list` would yield. */
+  async *entries(prefix = '', options: ListOptions = {}): AsyncGenerator<Entry, void> {
+    for await (const page of this.#listing<KeyJson & EntryJson>({ prefix, values: true }, options)) {
+      yield* page.map(json => toEntry(keyOf(json), json))
+    }
   }
 
   /**
@@ -136,7 +145,7 @@ export class Client implements Disposable {
     while (true) {
       const page = await this.#page<ChangesJson>('/changes', query, options)
       const { cursor, complete, waitingFor = [] } = page
-      const keys = keysOf(page)
+      const keys = page.keys.map(keyOf)
       const entries = values ? await this.getMany(keys, { timeout, signal, quorum: page.quorum ?? undefined }) : []
       yield { keys, entries, cursor, complete, waitingFor }
       if (page.caughtUp && !page.more) return
@@ -165,11 +174,32 @@ export class Client implements Disposable {
     this.close()
   }
 
+  async *#listing<T>(selection: Query, options: ListOptions): AsyncGenerator<T[], void> {
+    const { start, end, reverse, quorum, limit = Infinity } = options
+    if (!(limit === Infinity || (Number.isInteger(limit) && limit >= 0))) {
+      throw new RangeError(`limit must be an integer of 0 or more, not ${inspect(limit)}`)
+    }
+    // A query would turn anything into text, and a bound such as "null" selects the wrong keys.
+    for (const [name, bound] of Object.entries({ start, end })) {
+      if (bound === undefined || typeof bound === 'string') continue
+      throw new TypeError(`${name} must be a string, not ${inspect(bound)}`)
+    }
+    const query: Query = { ...selection, start, end, reverse: reverse || undefined, r: quorum }
+    for (let remaining = limit; remaining > 0;) {
+      query.limit = Math.min(remaining, PAGE_KEYS)
+      const page = await this.#page<{ keys: T[], next: string | null }>('/kv/', query, options)
+      yield page.keys
+      if (!page.next) return
+      query.cursor = page.next
+      remaining -= page.keys.length
+    }
+  }
+
   #page<T>(path: string, query: Query, { timeout, signal }: CallOptions): Promise<T> {
     return this.#transport.send({ method: 'GET', path, query, expects: 'keys', extraTime: PAGE_TIME, timeout, signal })
   }
 }
 
-function keysOf(page: PageJson): string[] {
-  return page.keys.map(key => toText(fromBase64(key.keyBase64)))
+function keyOf({ keyBase64 }: KeyJson): string {
+  return toText(fromBase64(keyBase64))
 }

@@ -40,9 +40,20 @@ export interface WriteResult {
   revision: bigint
   /** Whether an earlier attempt with the same operation ID had already performed the write. */
   deduplicated: boolean
+  /**
+   * The new value of each field to which a patch of a `=` key has added. It is empty while nodes of 0.5.0 may be in the
+   * cluster, and for a retry so late that the key has dropped the counts.
+   */
+  counts: Record<string, bigint>
 }
 
-export interface EntryJson {
+export interface FieldsJson {
+  fields?: Record<string, string>
+  fieldsBase64?: Record<string, string>
+  binaryFields?: Record<string, string>
+}
+
+export interface EntryJson extends FieldsJson {
   found: boolean
   context: string
   revision?: number | bigint
@@ -50,14 +61,11 @@ export interface EntryJson {
   siblings?: {
     field?: string, counter?: string, valueBase64: string, lwwMillis: number, expiresAtMillis: number | null
   }[]
-  fields?: Record<string, string>
-  fieldsBase64?: Record<string, string>
-  binaryFields?: Record<string, string>
   counters?: Record<string, number | bigint>
   fieldsExpireAtMillis?: number
 }
 
-export interface WriteJson {
+export interface WriteJson extends FieldsJson {
   context: string
   revision?: number | bigint
   deduplicated: boolean
@@ -69,12 +77,7 @@ export function toEntry(key: string, json: EntryJson): Entry {
   // The value of a `=` key with fields is their encoding.
   const isHash = json.revision !== undefined && json.fields !== undefined
   const value = latest && !isHash ? fromBase64(latest.valueBase64) : undefined
-  const decode = (base64: string) => toText(fromBase64(base64))
-  const fields = record([
-    ...Object.entries(json.fields ?? {}),
-    ...Object.entries(json.fieldsBase64 ?? {}).map(([name, value]) => [name, decode(value)] as const),
-    ...Object.entries(json.binaryFields ?? {}).map(([name, value]) => [decode(name), decode(value)] as const),
-  ])
+  const fields = toFields(json)
   return {
     key,
     found: json.found,
@@ -96,8 +99,19 @@ export function toEntry(key: string, json: EntryJson): Entry {
   }
 }
 
-export function toWriteResult({ context, revision, deduplicated }: WriteJson): WriteResult {
-  return { context, revision: BigInt(revision ?? 0), deduplicated }
+export function toWriteResult(json: WriteJson): WriteResult {
+  const { context, revision, deduplicated } = json
+  const counts = record(Object.entries(toFields(json)).map(([name, count]) => [name, BigInt(count)]))
+  return { context, revision: BigInt(revision ?? 0), deduplicated, counts }
+}
+
+export function toFields(json: FieldsJson): Record<string, string> {
+  const decode = (base64: string) => toText(fromBase64(base64))
+  return record([
+    ...Object.entries(json.fields ?? {}),
+    ...Object.entries(json.fieldsBase64 ?? {}).map(([name, value]) => [name, decode(value)] as const),
+    ...Object.entries(json.binaryFields ?? {}).map(([name, value]) => [decode(name), decode(value)] as const),
+  ])
 }
 
 function toDate(millis: number | null | undefined): Date | undefined {

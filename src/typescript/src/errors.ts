@@ -37,10 +37,16 @@ export class PreconditionFailedError extends SloopError {
   override name = 'PreconditionFailedError'
   /** The key's current revision, or 0 if it has no value. */
   readonly revision: bigint
+  /**
+   * The current values of those fields in the patch's `if` that exist. It is undefined if another condition has
+   * failed, or if the values exceed 64 KiB, or 1 KiB after a retry.
+   */
+  readonly fields: Record<string, string> | undefined
 
-  constructor(message: string, revision: bigint, details?: ErrorDetails) {
+  constructor(message: string, revision: bigint, details?: ErrorDetails, fields?: Record<string, string>) {
     super(message, details)
     this.revision = revision
+    this.fields = fields
   }
 }
 

@@ -8,6 +8,7 @@ export {
 } from './errors.ts'
 export type { Lock } from './lock.ts'
 export type {
-  AddOptions, CallOptions, DeleteOptions, GetOptions, Patch, PatchOptions, PutOptions, ReadOptions, WriteOptions,
+  AddOptions, CallOptions, Condition, DeleteOptions, FieldTests, GetOptions, ListOptions, Patch, PatchOptions,
+  PutOptions, ReadOptions, WriteOptions,
 } from './requests.ts'
 export type { ClientOptions } from './transport.ts'

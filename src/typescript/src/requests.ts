@@ -27,6 +27,18 @@ export interface GetOptions extends ReadOptions {
   after?: string
 }
 
+/** `start`, `end` and `reverse` need a prefix with a complete hash tag, such as "order:{ann}/". */
+export interface ListOptions extends ReadOptions {
+  /** The lowest key to include, in either direction. It is a whole key, with the prefix. */
+  start?: string
+  /** The lowest key that is too high to be included, also a whole key. */
+  end?: string
+  /** Starts with the highest key. */
+  reverse?: boolean
+  /** The maximum number of keys in all. */
+  limit?: number
+}
+
 export interface WriteOptions extends CallOptions {
   /** Identifies the write, so that a repeat within 10 minutes is recognised. The default is a new ID. */
   operationId?: string
@@ -71,7 +83,23 @@ export interface Patch {
   set?: Record<string, string | Uint8Array>
   remove?: readonly string[]
   add?: Record<string, number | bigint>
+  /** Removes all fields of a `=` key that the patch does not set or add to. If none is left, that deletes the key. */
+  replace?: boolean
+  /** Writes a `=` key only if its fields meet this condition, or any one of a list. */
+  if?: Condition | readonly Condition[]
 }
+
+/** The tests for each field, which must all hold, as in `{ left: { '>=': 1 }, owner: { exists: false } }`. */
+export type Condition = Record<string, FieldTests>
+
+/**
+ * An integer compares as a number, and a string or bytes bytewise. A field that is missing, or is compared with an
+ * integer and holds none, passes no comparison but `!=`.
+ */
+export type FieldTests = Partial<Record<Comparison, number | bigint | string | Uint8Array>> & { exists?: boolean }
+
+const COMPARISONS = ['=', '!=', '<', '<=', '>', '>='] as const
+type Comparison = (typeof COMPARISONS)[number]
 
 export type Query = Record<string, string | number | boolean | undefined>
 
@@ -113,26 +141,54 @@ export function put(key: string, value: string | Uint8Array, options: PutOptions
 }
 
 export function patch(key: string, changes: Patch, options: PatchOptions): Request {
-  const { set = {}, remove = [], add = {}, ...others } = changes
-  for (const name of Object.keys(others)) throw new TypeError(`a patch has set, remove and add, but no "${name}"`)
+  const { set = {}, remove = [], add = {}, replace, if: condition, ...others } = changes
+  for (const name of Object.keys(others)) {
+    throw new TypeError(`a patch has set, remove, add, replace and if, but no "${name}"`)
+  }
   // Only a `=` key can have names that are not UTF-8.
   const namesInBase64 = isLinearizable(key)
   const encodeName = (name: string) => (namesInBase64 ? toBytes('a field name', name).toString('base64') : name)
-  const members = <T>(what: string, record: Record<string, T>, encode: (name: string, value: T) => unknown) => {
-    if (Object.prototype.toString.call(record) !== '[object Object]') {
-      throw new TypeError(`${what} must be a plain object, not ${inspect(record)}`)
-    }
-    return Object.fromEntries(Object.entries(record).map(([name, value]) => [encodeName(name), encode(name, value)]))
-  }
+  const members = <T>(what: string, record: Record<string, T>, encode: (name: string, value: T) => unknown) =>
+    Object.fromEntries(entriesOf(what, record).map(([name, value]) => [encodeName(name), encode(name, value)]))
   const body = JSON.stringify({
     setBase64: members('set', set, (name, value) => toBytes(`the field "${name}"`, value).toString('base64')),
     remove: remove.map(encodeName),
     add: members('add', add, (name, amount) => JSON.rawJSON(integer(`the amount for "${name}"`, amount))),
+    replace: replace === false ? undefined : replace,
+    if: condition === undefined ? undefined : [condition].flat().map(each => members('if', each, encodeTests)),
     namesInBase64,
   })
   const request = write('PATCH', key, options, Buffer.from(body))
   request.write.adds = !namesInBase64 && Object.keys(add).length > 0
   return request
+}
+
+/** Throws for an undefined operand, which JSON would drop together with its test. */
+function encodeTests(field: string, tests: FieldTests): object {
+  return Object.fromEntries(entriesOf(`the tests of "${field}"`, tests).map(([operator, operand]) => {
+    const what = `the operand of "${operator}" for "${field}"`
+    if (operator === 'exists') {
+      if (typeof operand !== 'boolean') throw new TypeError(`${what} must be true or false, not ${inspect(operand)}`)
+      return [operator, operand]
+    }
+    if (!COMPARISONS.includes(operator as Comparison)) {
+      throw new TypeError(`"${field}" has the unknown operator "${operator}": use ${COMPARISONS.join(', ')} or exists`)
+    }
+    if (typeof operand === 'number' || typeof operand === 'bigint') {
+      return [operator, JSON.rawJSON(integer(what, operand))]
+    }
+    if (typeof operand === 'string' || operand instanceof Uint8Array) {
+      return [operator, { base64: toBytes(what, operand).toString('base64') }]
+    }
+    throw new TypeError(`${what} must be an integer, a string or bytes, not ${inspect(operand)}`)
+  }))
+}
+
+function entriesOf<T>(what: string, record: Record<string, T>): [string, T][] {
+  if (Object.prototype.toString.call(record) !== '[object Object]') {
+    throw new TypeError(`${what} must be a plain object, not ${inspect(record)}`)
+  }
+  return Object.entries(record)
 }
 
 export function write(method: string, key: string, options: PatchOptions, body?: Buffer): Request & { write: Write } {

@@ -10,6 +10,7 @@ import { test } from 'node:test'
 import { setTimeout as sleep } from 'node:timers/promises'
 
 import { AbortError, Client, LockLostError, PreconditionFailedError, UnavailableError } from '../src/index.ts'
+import type { FieldTests, ListOptions, Patch } from '../src/index.ts'
 
 function setting(name: string): string {
   return process.env[name] ?? assert.fail(`${name} is not set: run src/tools/system-tests/clients/run.py`)
@@ -85,6 +86,77 @@ test('linearizable keys have conditions and edits', async () => {
   await client.delete(key, { ifRevision: entry.revision })
 })
 
+test('ranges have bounds, a direction, a limit and values', async () => {
+  for (const prefix of [newKey(), newKey('=')]) {
+    const keys = ['a +&', 'b', 'c', '\udcff'].map(suffix => prefix + suffix)
+    await Promise.all(keys.map(key => client.patch(key, { set: { key } })))
+    const cases: [ListOptions, number[]][] = [
+      [{ start: keys[0], end: keys[2] }, [0, 1]],
+      [{ start: keys[1], end: keys[3], reverse: true }, [2, 1]],
+      [{ reverse: true, limit: 3 }, [3, 2, 1]],
+      [{ start: keys[2], end: keys[1] }, []],
+      [{ limit: 0 }, []],
+    ]
+    for (const [options, indexes] of cases) {
+      const expected = indexes.map(i => keys[i])
+      assert.deepEqual(await Array.fromAsync(client.list(prefix, options)), expected)
+      assert.deepEqual(await Array.fromAsync(client.entries(prefix, options)), await client.getMany(expected))
+    }
+  }
+  await assert.rejects(client.list('order:', { reverse: true }).next(), { status: 400, message: /tag/ })
+})
+
+test('each operator compares numbers and bytes', async () => {
+  const key = newKey('=')
+  await client.patch(key, { set: { n: '10', max: String(INT64_MAX), '\udcff': Buffer.of(255) } })
+  const cases: [string, FieldTests, FieldTests][] = [
+    ['n', { '=': 10 }, { '=': '010' }],
+    ['n', { '>': 9, '<=': 10 }, { '>': 9, '<': 10 }],
+    ['n', { '<': '9' }, { '>=': '9' }],
+    ['max', { '>=': INT64_MAX }, { '=': INT64_MAX - 1n }],
+    ['\udcff', { '=': Buffer.of(255), exists: true }, { '!=': '\udcff' }],
+    ['missing', { '!=': 0, exists: false }, { '<=': 0 }],
+  ]
+  const { fields } = await client.get(key)
+  for (const [i, [name, holds, fails]] of cases.entries()) {
+    await assert.rejects(client.patch(key, { if: { [name]: fails }, add: { applied: 1 } }), error => {
+      assert.ok(error instanceof PreconditionFailedError && !error.mayHaveWritten)
+      assert.deepEqual(Object.entries(error.fields!), name in fields ? [[name, fields[name]]] : [])
+      return true
+    })
+    const { counts } = await client.patch(key, { if: [{ [name]: fails }, { [name]: holds }], add: { applied: 1 } })
+    assert.deepEqual({ ...counts }, { applied: BigInt(i + 1) })
+  }
+  await assert.rejects(client.patch(key, { set: { a: '' } }, { ifAbsent: true }), { status: 412, fields: undefined })
+})
+
+test('a patch replaces all fields, and its repeat gets the same counts', async () => {
+  const key = newKey('=')
+  await client.patch(key, { set: { old: '' } })
+  const patch: Patch = { if: { old: { exists: true } }, add: { '\udcff': INT64_MAX }, replace: true }
+  for (const retry of [false, true]) {
+    const { counts, deduplicated } = await client.patch(key, patch, { operationId: 'sale 1', retry })
+    assert.deepEqual([{ ...counts }, deduplicated], [patch.add, retry])
+  }
+  assert.deepEqual(Object.keys((await client.get(key)).fields), ['\udcff'])
+  assert.equal((await client.patch(key, { replace: true })).revision, 0n)
+})
+
+test('an invalid condition writes nothing', async () => {
+  const key = newKey('=')
+  const patch = (condition: unknown) => client.patch(key, { if: condition as never, set: { a: '1' } })
+  await assert.rejects(patch({ a: { exists: false, '<': undefined } }), /an integer, a string or bytes, not undefined/)
+  await assert.rejects(patch({ a: { '==': 1 } }), /unknown operator "=="/)
+  await assert.rejects(patch({ a: { '<': 0.5 } }), /safe integer/)
+  await assert.rejects(patch({ a: { exists: 0 } }), /true or false/)
+  for (const condition of [null, 'a < 1', { a: 1 }]) await assert.rejects(patch(condition), /plain object/)
+  for (const condition of [{}, [], { a: {} }, { a: { '!=': INT64_MAX + 1n } }]) {
+    await assert.rejects(patch(condition), { status: 400, mayHaveWritten: false })
+  }
+  await assert.rejects(client.patch(newKey(), { set: { a: '1' }, replace: true }), { status: 400 })
+  assert.ok(!(await client.get(key)).found)
+})
+
 test('more calls than connections each count once', async () => {
   const key = newKey('=')
   const sums = await Promise.all(Array.from({ length: 200 }, () => client.add(key)))
@@ -104,6 +176,8 @@ test('listings and the feed have several pages', async () => {
   const keys = Array.from({ length: 1010 }, (_, i) => `${prefix}${1000 + i}`)
   await Promise.all(keys.map(key => client.put(key, key)))
   assert.deepEqual(await Array.fromAsync(client.list(prefix)), keys)
+  const newest = await Array.fromAsync(client.entries(prefix, { reverse: true, limit: 1005 }), entry => entry.text)
+  assert.deepEqual(newest, keys.slice(5).reverse())
 
   const pages = await Array.fromAsync(client.changes(prefix, { follow: false }))
   assert.deepEqual(new Set(pages.flatMap(page => page.entries).map(entry => entry.text)), new Set(keys))
@@ -184,5 +258,7 @@ test('invalid arguments are rejected', async () => {
   await assert.rejects(client.patch('k', { apples: '2' } as never), /no "apples"/)
   await assert.rejects(client.patch('k', { set: new Map() as never }), /plain object/)
   await assert.rejects(client.add('=k', 2 ** 53), /safe integer/)
+  await assert.rejects(client.list('{a}', { limit: -1 }).next(), /limit must be/)
+  await assert.rejects(client.entries('{a}', { end: null as never }).next(), /end must be a string/)
   await assert.rejects(client.lock('k'), /must start with "="/)
 })

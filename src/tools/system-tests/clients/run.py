@@ -45,7 +45,7 @@ class Nodes:
         text = (ROOT / "docs/clients" / page).read_text().replace("sloop.internal:7601", self.secure)
         for port, address in zip([7601, 7611, 7621], self.addresses, strict=True):
             text = text.replace(f"localhost:{port}", address)
-        text = re.sub(r"\b(greet|cart:|visits|report|leader)(?=\w*['\"]|\d)", rf"\1{language}", text)
+        text = re.sub(r"\b(greet|cart:|item:|order:|visits|report|leader)(?=\w*['\"]|[\d{])", rf"\1{language}", text)
         text = text.replace("prints greeting", f"prints greet{language}ing")
         return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
 

@@ -118,6 +118,9 @@ func (c *call) onResponse(node string, response response) verdict {
 	case http.StatusPreconditionFailed:
 		err.causes = []error{ErrPreconditionFailed}
 		err.Revision = body.Revision
+		if body.Fields != nil {
+			err.Fields = body.fields()
+		}
 	case http.StatusGone:
 		err.causes = []error{ErrCursorExpired}
 	}

@@ -11,7 +11,6 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/base64"
 	"encoding/json/v2"
 	"errors"
 	"fmt"
@@ -119,7 +118,7 @@ func (c *Client) Get(ctx context.Context, key string, options ...ReadOption) (En
 	if err != nil {
 		return Entry{}, err
 	}
-	return reply.entry(key)
+	return reply.entry(key), nil
 }
 
 // GetMany reads many keys, and returns their entries in the same order. The timeout applies to each batch of 100.
@@ -143,11 +142,7 @@ func (c *Client) GetMany(ctx context.Context, keys []string, options ...ReadOpti
 			return nil, fmt.Errorf("sloop: the response has %d results for %d keys", len(reply.Results), len(batch))
 		}
 		for i, key := range batch {
-			entry, err := reply.Results[i].entry(key)
-			if err != nil {
-				return nil, err
-			}
-			entries = append(entries, entry)
+			entries = append(entries, reply.Results[i].entry(key))
 		}
 	}
 	return entries, nil
@@ -163,46 +158,6 @@ func newPut(key string, value []byte, options []WriteOption) *request {
 	r := newWrite(http.MethodPut, key, bytes.Clone(value), options)
 	r.header.Set("Content-Type", "application/octet-stream")
 	return r
-}
-
-// Patch has changes to the fields of a key, which apply together. Each name may occur only once.
-type Patch struct {
-	// Set has the new values of fields, which can be any bytes.
-	Set map[string]string
-	// Remove names fields and counters.
-	Remove []string
-	// Add has the amounts to add to counters.
-	Add map[string]int64
-}
-
-// Patch sets and removes fields, and adds to counters.
-func (c *Client) Patch(ctx context.Context, key string, patch Patch, options ...WriteOption) (WriteResult, error) {
-	// Only a linearizable key can have names that are not UTF-8.
-	encode := func(name string) string {
-		if isLinearizable(key) {
-			return base64.StdEncoding.EncodeToString([]byte(name))
-		}
-		return name
-	}
-	set, remove, add := map[string][]byte{}, []string{}, map[string]int64{}
-	for name, value := range patch.Set {
-		set[encode(name)] = []byte(value)
-	}
-	for _, name := range patch.Remove {
-		remove = append(remove, encode(name))
-	}
-	for name, amount := range patch.Add {
-		add[encode(name)] = amount
-	}
-	members := map[string]any{"setBase64": set, "remove": remove, "add": add, "namesInBase64": isLinearizable(key)}
-	// A node recognises a repeat only if the changes are in the same order.
-	body, err := json.Marshal(members, json.Deterministic(true))
-	if err != nil {
-		return WriteResult{}, fmt.Errorf("sloop: the field names of an ordinary key must be UTF-8: %w", err)
-	}
-	r := newWrite(http.MethodPatch, key, body, options)
-	r.adds = len(add) > 0 && !isLinearizable(key)
-	return c.write(ctx, r)
 }
 
 // Delete deletes a key. That succeeds even if it is absent.
@@ -234,5 +189,5 @@ func (c *Client) write(ctx context.Context, r *request) (WriteResult, error) {
 	if err != nil {
 		return WriteResult{}, err
 	}
-	return WriteResult{reply.Context, reply.Revision, reply.Deduplicated}, nil
+	return reply.writeResult(), nil
 }

@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"iter"
 	"maps"
 	"math"
 	"net/http"
@@ -66,11 +67,12 @@ func details(err error) *sloop.Error {
 	return failure
 }
 
-func list(ctx context.Context, client *sloop.Client, prefix string) (keys []string) {
-	for key, err := range client.List(ctx, prefix) {
-		keys = append(keys, must(key, err))
+func collect[T any](items iter.Seq2[T, error]) []T {
+	collected := []T{}
+	for item, err := range items {
+		collected = append(collected, must(item, err))
 	}
-	return keys
+	return collected
 }
 
 func TestKeysAndValuesCanBeAnyBytes(t *testing.T) {
@@ -80,8 +82,8 @@ func TestKeysAndValuesCanBeAnyBytes(t *testing.T) {
 	for i, key := range keys {
 		must(client.Put(ctx, key, values[i]))
 	}
-	equal(t, list(ctx, client, prefix), keys)
-	equal(t, list(ctx, client, prefix+"/../a b+"), keys[:1])
+	equal(t, collect(client.List(ctx, prefix)), keys)
+	equal(t, collect(client.List(ctx, prefix+"/../a b+")), keys[:1])
 	for i, entry := range must(client.GetMany(ctx, keys)) {
 		equal(t, entry.Value, values[i])
 	}
@@ -148,6 +150,77 @@ func TestConditionsAndEdits(t *testing.T) {
 	must(client.Delete(ctx, key, sloop.IfRevision(entry.Revision)))
 }
 
+func TestRanges(t *testing.T) {
+	ctx, client, tag := setUp(t)
+	for _, prefix := range []string{tag, "=" + tag} {
+		a, b, c, d := prefix+"a +&", prefix+"b", prefix+"c", prefix+"\xff"
+		for _, key := range []string{a, b, c, d} {
+			must(client.Patch(ctx, key, sloop.Patch{Set: map[string]string{"key": key}}))
+		}
+		for keys, want := range map[sloop.Range][]string{
+			{Prefix: prefix, Start: a, End: c}:                {a, b},
+			{Prefix: prefix, Start: b, End: d, Reverse: true}: {c, b},
+			{Prefix: prefix, Reverse: true, Limit: 3}:         {d, c, b},
+			{Prefix: prefix, Start: c, End: b}:                {},
+		} {
+			equal(t, collect(client.Keys(ctx, keys)), want)
+			equal(t, collect(client.Entries(ctx, keys)), must(client.GetMany(ctx, want)))
+		}
+	}
+	for keys, want := range map[sloop.Range]string{{Prefix: "order:", Reverse: true}: "tag", {Limit: -1}: "0 or more"} {
+		next, stop := iter.Pull2(client.Entries(ctx, keys))
+		_, err, _ := next()
+		stop()
+		equal(t, strings.Contains(fmt.Sprint(err), want), true)
+	}
+}
+
+func TestOperatorsCompareNumbersAndBytes(t *testing.T) {
+	ctx, client, key := setUp(t)
+	key = "=" + key
+	fields := map[string]string{"n": "10", "max": fmt.Sprint(int64(math.MaxInt64)), "\xff": "\xfe"}
+	must(client.Patch(ctx, key, sloop.Patch{Set: fields}))
+	for i, test := range []struct {
+		field        string
+		holds, fails sloop.Test
+	}{
+		{"n", sloop.Equal("n", 10), sloop.Equal("n", "010")},
+		{"n", sloop.AtMost("n", 10), sloop.LessThan("n", 10)},
+		{"n", sloop.AtLeast("n", 10), sloop.GreaterThan("n", 10)},
+		{"n", sloop.LessThan("n", "9"), sloop.AtLeast("n", "9")},
+		{"max", sloop.GreaterThan("max", int64(math.MaxInt64-1)), sloop.AtMost("max", int64(math.MaxInt64-1))},
+		{"\xff", sloop.Exists("\xff"), sloop.NotEqual("\xff", "\xfe")},
+		{"missing", sloop.Missing("missing"), sloop.AtMost("missing", 0)},
+	} {
+		patch := sloop.Patch{If: sloop.All(test.fails), Add: map[string]int64{"applied": 1}}
+		err := errorOf(client.Patch(ctx, key, patch))
+		rejected(t, err, sloop.ErrPreconditionFailed)
+		named := maps.Clone(fields)
+		maps.DeleteFunc(named, func(name, _ string) bool { return name != test.field })
+		equal(t, details(err).Fields, named)
+		patch.If = patch.If.Or(test.holds)
+		equal(t, must(client.Patch(ctx, key, patch)).Counts, map[string]int64{"applied": int64(i + 1)})
+	}
+	both := sloop.Patch{If: sloop.All(sloop.AtLeast("n", 0), sloop.AtMost("n", 9)), Replace: true}
+	rejected(t, errorOf(client.Patch(ctx, key, both)), sloop.ErrPreconditionFailed)
+	equal(t, details(errorOf(client.Patch(ctx, key, sloop.Patch{If: sloop.All(), Replace: true}))).Status, 400)
+	equal(t, details(errorOf(client.Put(ctx, key, nil, sloop.IfAbsent()))).Fields, nil)
+}
+
+func TestRepeatedReplaceGetsTheSameCounts(t *testing.T) {
+	ctx, client, key := setUp(t)
+	key = "=" + key
+	must(client.Patch(ctx, key, sloop.Patch{Set: map[string]string{"old": ""}}))
+	patch := sloop.Patch{
+		If:  sloop.All(sloop.Exists("old"), sloop.Equal("old", ""), sloop.Missing("a"), sloop.Missing("b")),
+		Add: map[string]int64{"\xff": math.MinInt64}, Replace: true,
+	}
+	equal(t, must(client.Patch(ctx, key, patch, sloop.OperationID("sale 1"))).Counts, patch.Add)
+	equal(t, must(client.Patch(ctx, key, patch, sloop.Retry("sale 1"))).Counts, patch.Add)
+	equal(t, slices.Collect(maps.Keys(must(client.Get(ctx, key)).Fields)), []string{"\xff"})
+	equal(t, must(client.Patch(ctx, key, sloop.Patch{Replace: true})).Revision, 0)
+}
+
 func TestMoreCallsThanConnections(t *testing.T) {
 	ctx, client, key := setUp(t)
 	var group sync.WaitGroup
@@ -168,7 +241,12 @@ func TestListingsAndFeedHaveSeveralPages(t *testing.T) {
 		group.Go(func() { must(client.Put(ctx, key, []byte(key))) })
 	}
 	group.Wait()
-	equal(t, list(ctx, client, prefix), keys)
+	equal(t, collect(client.List(ctx, prefix)), keys)
+	newest := collect(client.Entries(ctx, sloop.Range{Prefix: prefix, Reverse: true, Limit: 1005}))
+	equal(t, len(newest), 1005)
+	for i, entry := range newest {
+		equal(t, string(entry.Value), keys[len(keys)-1-i])
+	}
 
 	values, cursor := map[string]bool{}, ""
 	for page, err := range client.Changes(ctx, sloop.Feed{Prefix: prefix, UntilCaughtUp: true}) {
@@ -270,6 +348,7 @@ func TestInvalidArgumentsAreRejected(t *testing.T) {
 		errorOf(client.Put(ctx, key, nil, sloop.Retry(""))),
 		errorOf(client.Put(ctx, key, nil, sloop.Replacing(""))),
 		errorOf(client.Patch(ctx, key, sloop.Patch{Remove: []string{"\xff"}})),
+		errorOf(client.Patch(ctx, "="+key, sloop.Patch{If: sloop.All(sloop.NotEqual("a", 1), sloop.NotEqual("a", 2))})),
 		errorOf(client.Lock(ctx, key, time.Minute)),
 	} {
 		if err == nil || details(err) != nil {

@@ -3,8 +3,8 @@ package sloop
 import (
 	"bytes"
 	"encoding/base64"
-	"fmt"
 	"maps"
+	"strconv"
 	"time"
 )
 
@@ -47,6 +47,9 @@ type WriteResult struct {
 	Revision uint64
 	// Deduplicated reports whether an earlier attempt with the same operation ID had already performed the write.
 	Deduplicated bool
+	// Counts has the new value of each field to which a patch of a linearizable key has added. It is empty while nodes of
+	// 0.5.0 may be in the cluster, and for a retry so late that the key has dropped the counts.
+	Counts map[string]int64
 }
 
 // reply has the members of all JSON responses.
@@ -69,22 +72,22 @@ type reply struct {
 		WrittenAt int64   `json:"lwwMillis"`
 		ExpiresAt int64   `json:"expiresAtMillis"`
 	} `json:"siblings"`
-	Fields         map[string]string `json:"fields"`
-	FieldsBase64   map[string][]byte `json:"fieldsBase64"`
-	BinaryFields   map[string][]byte `json:"binaryFields"`
-	Counters       map[string]int64  `json:"counters"`
-	FieldsExpireAt int64             `json:"fieldsExpireAtMillis"`
-	Results        []reply           `json:"results"`
+	Fields         map[string]string     `json:"fields"`
+	FieldsBase64   map[string][]byte     `json:"fieldsBase64"`
+	BinaryFields   map[binaryName][]byte `json:"binaryFields"`
+	Counters       map[string]int64      `json:"counters"`
+	FieldsExpireAt int64                 `json:"fieldsExpireAtMillis"`
+	Results        []reply               `json:"results"`
 
 	// Listings and the change feed.
-	Keys       []encodedKey `json:"keys"`
-	Next       string       `json:"next"`
-	Cursor     string       `json:"cursor"`
-	Complete   bool         `json:"complete"`
-	More       bool         `json:"more"`
-	Quorum     int          `json:"quorum"`
-	CaughtUp   bool         `json:"caughtUp"`
-	WaitingFor []string     `json:"waitingFor"`
+	Keys       []listedKey `json:"keys"`
+	Next       string      `json:"next"`
+	Cursor     string      `json:"cursor"`
+	Complete   bool        `json:"complete"`
+	More       bool        `json:"more"`
+	Quorum     int         `json:"quorum"`
+	CaughtUp   bool        `json:"caughtUp"`
+	WaitingFor []string    `json:"waitingFor"`
 
 	// Errors. Only the result for one key of a batch has a status.
 	Error          string `json:"error"`
@@ -98,23 +101,50 @@ type encodedKey struct {
 	Key []byte `json:"keyBase64"`
 }
 
-func (r *reply) entry(key string) (Entry, error) {
+// listedKey is a key in a page. If the request has asked for values, it also has the members of a get.
+type listedKey struct {
+	encodedKey
+	reply
+}
+
+// binaryName is a field name that is not UTF-8, and is therefore sent in base64.
+type binaryName string
+
+func (n *binaryName) UnmarshalText(text []byte) error {
+	name, err := base64.StdEncoding.AppendDecode(nil, text)
+	*n = binaryName(name)
+	return err
+}
+
+func (r *reply) fields() map[string]string {
+	fields := map[string]string{}
+	maps.Copy(fields, r.Fields)
+	for name, value := range r.FieldsBase64 {
+		fields[name] = string(value)
+	}
+	for name, value := range r.BinaryFields {
+		fields[string(name)] = string(value)
+	}
+	return fields
+}
+
+func (r *reply) writeResult() WriteResult {
+	result := WriteResult{r.Context, r.Revision, r.Deduplicated, map[string]int64{}}
+	for name, text := range r.fields() {
+		// The write has succeeded, so a count that cannot be read is merely missing.
+		if count, err := strconv.ParseInt(text, 10, 64); err == nil {
+			result.Counts[name] = count
+		}
+	}
+	return result
+}
+
+func (r *reply) entry(key string) Entry {
 	entry := Entry{
-		Key: key, Found: r.Found != nil && *r.Found, Fields: map[string]string{}, Counters: map[string]int64{},
+		Key: key, Found: r.Found != nil && *r.Found, Fields: r.fields(), Counters: map[string]int64{},
 		Context: r.Context, Revision: r.Revision,
 	}
-	maps.Copy(entry.Fields, r.Fields)
 	maps.Copy(entry.Counters, r.Counters)
-	for name, value := range r.FieldsBase64 {
-		entry.Fields[name] = string(value)
-	}
-	for encoded, value := range r.BinaryFields {
-		name, err := base64.StdEncoding.DecodeString(encoded)
-		if err != nil {
-			return Entry{}, fmt.Errorf("sloop: the response has an invalid field name: %w", err)
-		}
-		entry.Fields[string(name)] = string(value)
-	}
 
 	var latest Sibling
 	for _, version := range r.Siblings {
@@ -137,7 +167,7 @@ func (r *reply) entry(key string) (Entry, error) {
 		entry.Value = nil
 		entry.Siblings = nil
 	}
-	return entry, nil
+	return entry
 }
 
 func expiry(millis int64) time.Time {

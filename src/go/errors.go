@@ -29,6 +29,9 @@ type Error struct {
 	OperationID string
 	// Revision is the key's current revision after [ErrPreconditionFailed], or 0 if the key has no value.
 	Revision uint64
+	// Fields has the current values of those fields in [Patch.If] that exist, after [ErrPreconditionFailed]. It is nil
+	// if another condition has failed, or if the values exceed 64 KiB, or 1 KiB after a retry.
+	Fields map[string]string
 
 	reason         string
 	mayHaveWritten bool

@@ -1,39 +1,101 @@
 package sloop
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"iter"
+	"math"
 	"net/http"
+	"strconv"
 	"time"
 )
 
 const (
+	// The maximum number of keys in one page of a listing.
+	pageKeys = 1000
 	// How long a node collects the keys of one page.
 	pageTime = 2 * time.Second
 	// The time between the requests of a consumer that has caught up.
 	pollInterval = 50 * time.Millisecond
 )
 
-// List yields the keys that start with a prefix, ordered by partition. It ends after an error. The timeout applies to
-// each page.
+// Range selects keys. Those with one hash tag share a partition, and so come in byte order. Start, End and Reverse need
+// a prefix that has a complete tag, such as "order:{ann}/".
+type Range struct {
+	// Prefix limits the range to the keys that start with it.
+	Prefix string
+	// Start is the lowest key to include, in either direction. It is a whole key, with the prefix.
+	Start string
+	// End is the lowest key that is too high to be included, also a whole key. If it is empty, there is no such bound.
+	End string
+	// Reverse starts with the highest key.
+	Reverse bool
+	// Limit is the maximum number of keys in all, or 0 for no limit.
+	Limit int
+}
+
+// List is [Client.Keys] for all keys that start with a prefix.
 func (c *Client) List(ctx context.Context, prefix string, options ...ReadOption) iter.Seq2[string, error] {
+	return c.Keys(ctx, Range{Prefix: prefix}, options...)
+}
+
+// Keys yields the keys of a range, ordered by partition and then by key. It ends after an error. The timeout applies to
+// each page.
+func (c *Client) Keys(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[string, error] {
 	return func(yield func(string, error) bool) {
-		for cursor := ""; ; {
-			page, err := c.send(ctx, newPageRequest("/kv/", prefix, cursor, options))
-			if err != nil {
-				yield("", err)
-				return
-			}
-			for _, listed := range page.Keys {
-				if !yield(string(listed.Key), nil) {
-					return
-				}
-			}
-			if cursor = page.Next; cursor == "" {
-				return
-			}
+		err := c.scan(ctx, keys, false, options, func(listed *listedKey) bool { return yield(string(listed.Key), nil) })
+		if err != nil {
+			yield("", err)
 		}
 	}
+}
+
+// Entries yields the entry of each key that [Client.Keys] would yield.
+func (c *Client) Entries(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[Entry, error] {
+	return func(yield func(Entry, error) bool) {
+		err := c.scan(ctx, keys, true, options, func(listed *listedKey) bool {
+			return yield(listed.entry(string(listed.Key)), nil)
+		})
+		if err != nil {
+			yield(Entry{}, err)
+		}
+	}
+}
+
+// scan calls visit for each key of a range, until that returns false.
+func (c *Client) scan(
+	ctx context.Context, keys Range, withValues bool, options []ReadOption, visit func(*listedKey) bool,
+) error {
+	if keys.Limit < 0 {
+		return fmt.Errorf("sloop: the limit of a range must be 0 or more, not %d", keys.Limit)
+	}
+	for cursor, remaining := "", cmp.Or(keys.Limit, math.MaxInt); remaining > 0; {
+		r := newPageRequest("/kv/", keys.Prefix, cursor, options)
+		r.query.Set("limit", strconv.Itoa(min(remaining, pageKeys)))
+		if keys.Start != "" || keys.End != "" || keys.Reverse {
+			r.query.Set("start", keys.Start)
+			r.query.Set("end", keys.End)
+			r.query.Set("reverse", strconv.FormatBool(keys.Reverse))
+		}
+		if withValues {
+			r.query.Set("values", "true")
+		}
+		page, err := c.send(ctx, r)
+		if err != nil {
+			return err
+		}
+		for i := range page.Keys {
+			if !visit(&page.Keys[i]) {
+				return nil
+			}
+		}
+		if cursor = page.Next; cursor == "" {
+			break
+		}
+		remaining -= len(page.Keys)
+	}
+	return nil
 }
 
 // Feed selects a part of the change feed.

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from sloop import ProtocolError, Ring, RingNode, ServerError, Unavailable, _commands, _core
+from sloop import ProtocolError, Ring, RingNode, ServerError, Unavailable, _commands, _listing
 from sloop import _protocol as wire
 from sloop._config import Address
 from sloop._failure import Cause, classify
@@ -277,21 +277,21 @@ def test_listing_asks_for_more_partitions_while_pages_are_small_and_fast(monkeyp
     def keys_of(partition):
         return [b"%d/%d" % (partition, n) for n in range(keys)]
 
-    async def execute(_):
-        return SimpleNamespace(partitions=1024)
+    async def count_partitions(_):
+        return 1024
 
     async def execute_all(requests, raise_on_error):
         chunks.append(len(requests))
         return [wire.Page(None, b"", keys_of(request.partition)) for request in requests]
 
     async def list_all():
-        core = SimpleNamespace(execute=execute, execute_all=execute_all, timeout=5)
-        listing, listed = _core.Listing(b"", 1000, None, None), []
-        while (page := await listing.next_page(core)) is not None:
+        core = SimpleNamespace(count_partitions=count_partitions, execute_all=execute_all, timeout=5)
+        listing, listed = _listing.Listing(b"", b"", b"", False, None, 1000, None, None), []
+        while (page := await listing.next_keys(core)) is not None:
             listed += page
         return listed
 
-    monkeypatch.setattr(_core, "monotonic", lambda: seconds * len(chunks))
+    monkeypatch.setattr(_listing, "monotonic", lambda: seconds * len(chunks))
     assert asyncio.run(list_all()) == [key for partition in range(1024) for key in keys_of(partition)]
     assert chunks == expected
 

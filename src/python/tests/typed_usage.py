@@ -26,15 +26,21 @@ def blocking(client: sloop.Client) -> None:
         for key, entry in page:
             assert_type(key, bytes)
             assert_type(entry.fields if entry else None, dict[bytes, bytes] | None)
+    assert_type(list(client.entries("{ann}/", reverse=True, limit=10)), list[tuple[bytes, sloop.Entry]])
+    assert_type(client.patch("=item", add={"left": -1}, if_fields={"left": {">=": 1}}).counts, dict[bytes, int])
+    is_free: sloop.Condition = [{"owner": {"exists": False}}, {"owner": {"=": "ann"}, "until": {"<": 17}}]
+    client.pipeline().patch("=job", set={"owner": "bob"}, replace=True, if_fields=is_free)
     # In strict mode, an unnecessary `ignore` is an error.
     client.put("key", 1)  # type: ignore[arg-type]
     client.put("key", "value", ex=60)  # type: ignore[call-arg]
     client.put("key", "value", context=None)  # type: ignore[arg-type]
+    client.patch("=item", replace=True, if_fields={"left": {"==": 0}})  # type: ignore[dict-item]
 
 
 async def asynchronous(client: sloop.AsyncClient) -> None:
     assert_type(await client.add("=key"), sloop.EditResult)
     assert_type([key async for key in client.list()], list[bytes])
+    assert_type([entry async for _, entry in client.entries()], list[sloop.Entry])
     assert_type([page async for page in client.changes(follow=False)], list[sloop.ChangePage])
     assert_type(await anext(client.changes()), sloop.ChangePage)
     async with client.lock("=key") as lock:

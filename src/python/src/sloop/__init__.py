@@ -12,6 +12,7 @@ and locks.
 """
 
 from ._changes import ChangePage
+from ._condition import Condition
 from ._config import DEFAULT_PORT
 from ._types import (
     Change,
@@ -68,6 +69,7 @@ __all__ = [
     "ChangesDisabled",
     "Client",
     "ClientClosed",
+    "Condition",
     "CursorExpired",
     "Dot",
     "EditResult",

@@ -6,6 +6,7 @@ from datetime import timedelta
 from .errors import ArgumentError, ArgumentTypeError
 
 MAX_KEY_BYTES = 1040
+MAX_VALUE_BYTES = 10 * 1024 * 1024
 
 
 def wrong_type(name: str, expected: str, value: object) -> ArgumentTypeError:

@@ -11,7 +11,8 @@ from datetime import datetime
 from typing import Any, Literal, get_args
 
 from . import _protocol as wire
-from ._arguments import to_bytes, to_int, to_key, to_seconds, to_timeout, wrong_type
+from ._arguments import MAX_VALUE_BYTES, to_bytes, to_int, to_key, to_seconds, to_timeout, wrong_type
+from ._condition import Condition, encode_condition
 from ._hash import MARKER, MAX_HASH_FIELDS
 from ._protocol import ChangedKeys, Page, Request, bytes16, bytes32
 from ._types import Data, Duration, EditResult, Entry, NodeInfo, Ring, VersionList, WriteMode, WriteResult
@@ -22,7 +23,6 @@ type Quorum = int | Literal["local"]
 
 type ByName[T] = Mapping[str, T] | Mapping[bytes, T]
 
-MAX_VALUE_BYTES = 10 * 1024 * 1024
 MAX_CONTEXT_BYTES = 512 * 1024
 MAX_OPERATION_BYTES = 64
 MAX_FIELDS, MAX_FIELDS_BYTES, MAX_FIELD_NAME_BYTES = 1000, 1024 * 1024, 255
@@ -134,8 +134,10 @@ def patch(
     set: ByName[Data] | None = None,
     remove: Iterable[str | bytes] | None = None,
     add: ByName[int] | None = None,
+    replace: bool = False,
     ttl: Duration | None = None,
     expires_at: float | datetime | None = None,
+    if_fields: Condition | None = None,
     if_absent: bool = False,
     if_present: bool = False,
     if_unchanged: Context | None = None,
@@ -157,9 +159,16 @@ def patch(
         remove: The fields and counters to remove. A concurrent set or add wins.
         add: The amounts to add to counters, which are 64-bit integers. An acknowledged add counts exactly once, and
             one with an unknown outcome at most once. On an ordinary key, an add fails if its name is that of a field
-            and of no counter.
+            and of no counter. On a linearizable key, the result has the new `counts`.
+        replace: Removes all fields of a linearizable key that the patch does not set or add to. If none is left, that
+            deletes the key.
         ttl: The time to live of the key, whose fields and counters all expire together, or `math.inf` to clear it. On
             its own, it renews the key. A patch without `ttl` or `expires_at` leaves the expiry alone.
+        if_fields: Writes only if the fields of a linearizable key pass all tests of a dict such as
+            `{"left": {">=": 1}, "owner": {"exists": False}}`, or those of any dict in a list. The operators are "=",
+            "!=", "<", "<=", ">", ">=" and "exists". An int compares as a number, and text or bytes bytewise. A field
+            that is missing, or is compared with an int and holds none, passes no comparison but "!=". If the condition
+            does not hold, `PreconditionFailed.fields` has the current values.
     """
     for name, argument in ("set", set), ("add", add):
         if argument is not None and not isinstance(argument, Mapping):
@@ -170,8 +179,11 @@ def patch(
     is_hash = request.is_linearizable
     max_fields, max_bytes = (MAX_HASH_FIELDS, MAX_VALUE_BYTES) if is_hash else (MAX_FIELDS, MAX_FIELDS_BYTES)
     mode = _write_mode(WriteMode.BLIND, if_absent, if_present, if_unchanged, if_revision)
-    if mode != wire.BLIND and not is_hash:
-        raise ArgumentError('a patch with a condition needs a linearizable key, which starts with "="')
+    if not isinstance(replace, bool):
+        raise wrong_type("replace", "True or False", replace)
+    if not is_hash and (mode != wire.BLIND or if_fields is not None or replace):
+        raise ArgumentError('a patch with a condition or replace needs a linearizable key, which starts with "="')
+    condition = b"" if if_fields is None else encode_condition(if_fields)
     changes = [(_field_name(field, is_hash), wire.REMOVE_FIELD) for field in remove or ()]
     size = 0
     for field, value in set.items() if set else ():
@@ -181,8 +193,8 @@ def patch(
     for field, amount in add.items() if add else ():
         data = struct.pack("<q", to_int(f"the amount for {field!r}", amount, -(2**63), 2**63 - 1))
         changes.append((_field_name(field, is_hash), wire.ADD_TO_FIELD + data))
-    if not changes and ttl is None and expires_at is None:
-        raise ArgumentError("the patch is empty: pass set, remove, add or ttl")
+    if not changes and not replace and ttl is None and expires_at is None:
+        raise ArgumentError("the patch is empty: pass set, remove, add, replace or ttl")
     if len(changes) > max_fields:
         raise ArgumentError(f"a patch can change at most {max_fields:,} fields, not {len(changes):,}")
     if size > max_bytes:
@@ -190,7 +202,11 @@ def patch(
     request.tail = wire.field_changes(changes)
     if is_hash:
         request.kind, request.mode = wire.EDIT, b"\0"
-        request.tail = wire.PATCH_HASH + mode + bytes([ttl == math.inf]) + request.tail
+        flags = (ttl == math.inf) | wire.REPLACE * replace | wire.HAS_CONDITION * bool(condition)
+        if add:
+            flags |= wire.WANTS_COUNTS
+            request.counts_flags = (len(wire.PATCH_HASH + mode),)
+        request.tail = wire.PATCH_HASH + mode + bytes([flags]) + request.tail + condition
     else:
         request.changes, request.mode = changes, wire.CLEAR_TTL if ttl == math.inf else b"\0"
     _set_expiry(request, ttl, expires_at)

@@ -1,27 +1,24 @@
-"""What both clients do with a request: operation IDs, pipelines, listings and read-modify-write."""
+"""What both clients do with a request: operation IDs, pipelines and read-modify-write."""
 
 import copy
 import os
 import random
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import datetime
-from time import monotonic
 from typing import Any
 
 from . import _commands
 from . import _protocol as wire
-from ._arguments import MAX_KEY_BYTES, check_callable, to_bytes, to_int, wrong_type
+from ._arguments import MAX_VALUE_BYTES, check_callable, to_bytes, wrong_type
 from ._backend import Backend
-from ._commands import MAX_VALUE_BYTES, Quorum
 from ._config import Config
 from ._driver import Driver, explain
-from ._hashing import hash_tag, partition_of
 from ._pool import Pool
-from ._protocol import Page, Request
+from ._protocol import Request
 from ._rounds import Rounds
 from ._runs import Runs
-from ._types import Change, Data, Duration, Entry, InspectedEntry, Mergeable, WriteResult, check_no_fields
+from ._types import Change, Duration, Entry, InspectedEntry, Mergeable, WriteResult, check_no_fields
 from ._writers import Writers, escape
 from .errors import Error, ServerError, SiblingsError
 
@@ -29,11 +26,6 @@ from .errors import Error, ServerError, SiblingsError
 OPERATION_BYTES = 8
 # The maximum delay before an update reads a linearizable key again, after a concurrent write has changed it.
 MAX_CONFLICT_BACKOFF = 0.04
-# A listing pipelines the requests for this many partitions, because even an empty one costs a round trip.
-PARTITIONS_IN_FLIGHT = 64
-# That number doubles while the pages have at most this many keys on average, and take at most this part of the timeout.
-SMALL_PAGE_KEYS, FAST_PAGES_SHARE = 32, 0.05
-MAX_PARTITIONS_IN_FLIGHT = 512
 
 
 def _may_have_had_effect(request: Request[Any], response: object) -> bool:
@@ -49,6 +41,7 @@ class Core:
         self.pool = Pool(config, backend)
         self.writers = Writers()
         self._driver = Driver(config, backend, self.pool, self.writers)
+        self._partitions = 0
 
     def execute[T](self, request: Request[T], writer: int | None = None) -> Coroutine[Any, Any, T]:
         """Executes a request with retries. `writer` is a slot that the caller has reserved for a linearizable key."""
@@ -114,6 +107,14 @@ class Core:
         elif request.operation and request.is_linearizable:
             request.operation = escape(request.operation)
         return None
+
+    async def count_partitions(self, timeout: float | None) -> int:
+        """Returns the cluster's number of partitions, which never changes."""
+        if not self._partitions:
+            request = _commands.info()
+            request.timeout = timeout
+            self._partitions = (await self.execute(request)).partitions
+        return self._partitions
 
     async def update(
         self,
@@ -198,51 +199,3 @@ class Core:
                 return None
             await self.backend.sleep(backoff * random.uniform(1, 2))
             backoff = min(2 * backoff, MAX_CONFLICT_BACKOFF)
-
-
-class Listing:
-    """A cursor over the keys with a prefix, ordered by partition and then by key."""
-
-    def __init__(self, prefix: Data, page_size: int, quorum: Quorum | None, timeout: Duration | None) -> None:
-        self._prefix = to_bytes("prefix", prefix, MAX_KEY_BYTES)
-        self._options = to_int("page_size", page_size, 1, 1000), quorum, timeout
-        self._partitions: range | None = None
-        self._in_flight = PARTITIONS_IN_FLIGHT
-        self._pages: deque[tuple[int, Page]] = deque()
-        # The partition and position at which the page that was returned last continues.
-        self._next: tuple[int, bytes] | None = None
-
-    async def next_page(self, core: Core) -> list[bytes] | None:
-        """Returns the next keys, of which there may be none, or None at the end of the listing."""
-        if self._partitions is None:
-            request = _commands.info()
-            request.timeout = self._request(0, b"").timeout
-            self._partitions = range((await core.execute(request)).partitions)
-            if hash_tag(self._prefix):
-                partition = partition_of(self._prefix, len(self._partitions))
-                self._partitions = range(partition, partition + 1)
-        if self._next:
-            self._pages.appendleft((self._next[0], await core.execute(self._request(*self._next))))
-        elif not self._pages:
-            chunk = self._partitions[: self._in_flight]
-            if not chunk:
-                return None
-            self._pages.extend(zip(chunk, await self._first_pages(core, chunk), strict=True))
-            self._partitions = self._partitions[len(chunk) :]
-        partition, page = self._pages.popleft()
-        self._next = (partition, page.next) if page.next else None
-        return page.keys
-
-    async def _first_pages(self, core: Core, chunk: range) -> list[Page]:
-        """Reads the first page of each partition, and decides how many partitions to read next."""
-        requests, started_at = [self._request(partition, b"") for partition in chunk], monotonic()
-        self._in_flight = PARTITIONS_IN_FLIGHT
-        pages: list[Page] = await core.execute_all(requests, raise_on_error=True)
-        # A node reads only a few pages at once, and the timeout of the others runs meanwhile.
-        is_fast = monotonic() - started_at <= FAST_PAGES_SHARE * (requests[0].timeout or core.timeout)
-        if is_fast and sum(len(page.keys) for page in pages) <= SMALL_PAGE_KEYS * len(pages):
-            self._in_flight = min(2 * len(chunk), MAX_PARTITIONS_IN_FLIGHT)
-        return pages
-
-    def _request(self, partition: int, after: bytes) -> Request[Page]:
-        return _commands.page(partition, self._prefix, after, *self._options)

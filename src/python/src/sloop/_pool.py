@@ -25,9 +25,11 @@ from ._protocol import (
     FIELDS,
     HASHES,
     KEY_TTL,
+    LISTED_VALUES,
     LOOKUP,
     NOT_FOUND,
     PROGRESS_REPORTS,
+    QUERIES,
     TOO_MANY_CONNECTIONS,
     Request,
     handshake,
@@ -565,6 +567,7 @@ class Pool:
 
     async def _connect(self, endpoint: Endpoint, core: int, timeout: float) -> Connection:
         features = PROGRESS_REPORTS | FIELDS | KEY_TTL | CHANGE_FEED | LOOKUP | HASHES | NOT_FOUND
+        features |= LISTED_VALUES | QUERIES
         hello = handshake(self._config.token, core, features)
         try:
             connection = await self._backend.connect(endpoint, self._config.tls, hello, timeout)

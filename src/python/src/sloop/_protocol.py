@@ -47,16 +47,20 @@ KEY_TTL = 8
 CHANGE_FEED = 16
 # The feature with which a node looks up a patch, says that a refused write has left nothing, and announces a shutdown.
 LOOKUP = 32
+# The feature with which a page can have the values of its keys.
+LISTED_VALUES = 64
 # The feature with which a node patches linearizable keys, and knows IF_PRESENT.
 HASHES = 256
 # The feature with which a node has an error of its own for a patch that a lookup has not found.
 NOT_FOUND = 512
+# The feature with which a node serves ranges, tests the fields of a linearizable key, and returns their counts.
+QUERIES = 2048
 
 # Kinds of requests.
 GET, PUT, DELETE, SIBLINGS, KEYS, PING, INFO, RING, EDIT = 0x01, 0x02, 0x03, 0x04, 0x05, 0x07, 0x08, 0x0A, 0x0B
-PIPELINE, PATCH, CHANGES = 0x0C, 0x0E, 0x0F
+PIPELINE, PATCH, CHANGES, RANGE = 0x0C, 0x0E, 0x0F, 0x12
 WRITES = frozenset({PUT, PATCH, DELETE, EDIT, PIPELINE})
-_WITH_OPTIONS = WRITES | {GET, KEYS, CHANGES}
+_WITH_OPTIONS = WRITES | {GET, KEYS, RANGE, CHANGES}
 
 # Kinds of responses.
 READ_RESULT, WRITE_RESULT, VERSION_LIST, PAGE, PONG = 0x81, 0x82, 0x84, 0x85, 0x87
@@ -65,8 +69,8 @@ OUTCOMES = 0x8D
 
 # Request options.
 STRICT, RETRY, STALENESS, TTL, EXPIRY, AFTER, SEND_TIME, WANTS_NAMES = 1, 2, 4, 8, 16, 32, 64, 128
-# Only a put, a patch or a delete has this flag, and only a get has AFTER.
-AGE = 32
+# Only a put, a patch or a delete has AGE, only a listing has VALUES, and only a get has AFTER.
+AGE = VALUES = 32
 LOCAL_QUORUM = 0x80
 ANY_STALENESS = 0xFFFFFFFF
 MAX_DEADLINE = 60.0
@@ -79,9 +83,13 @@ SET_FIELD, REMOVE_FIELD, ADD_TO_FIELD = b"\0", b"\1", b"\2"
 # The flag of a patch that clears the TTL.
 CLEAR_TTL = b"\2"
 _LOOK_UP = 8
+# The flags of a patch of a linearizable key, in which 1 clears the TTL.
+REPLACE, HAS_CONDITION, WANTS_COUNTS = 2, 4, 8
 
 # Flags in responses.
 _HEDGED, _DEGRADED, _BEHIND_CONTEXT, _SATURATED, _HAS_NAMES, _HAS_FIELDS, _HAS_KEY_TTL = 1, 2, 4, 8, 16, 32, 64
+_HAS_READS = 16
+_IS_REPEAT, _HAS_COUNTS = 1, 2
 _HAS_VALUE, _HAS_FIELD = 1, 2
 _COUNTER = 2
 _APPLIED, _DEDUPLICATED = 1, 2
@@ -133,12 +141,13 @@ _HEADER = struct.Struct("<IQB")
 _OPTIONS = struct.Struct("<BBI")
 _FRAME_START = struct.Struct("<QB")
 _SEND_TIME = struct.Struct("<IH")
+_COUNT = struct.Struct("<q")
 _DOT = struct.Struct("<QQ")
 _READ = struct.Struct("<9sI")
 _SIBLING = struct.Struct("<QQQQI")
 # Up to the length of the name, which only a field has.
 _NAMED_SIBLING = struct.Struct("<QQQQBH")
-_WRITE = struct.Struct("<9s?QQQQI")
+_WRITE = struct.Struct("<9sBQQQQI")
 _EDIT = struct.Struct("<9sBqQQ")
 _ERROR = struct.Struct("<HQQ")
 _WELCOME = struct.Struct("<HQ16sHHQHIII")
@@ -194,6 +203,8 @@ class Request[T]:
     """Whether the change feed waits for the response, so that the request must leave a paused node early."""
     changes: Sequence[tuple[bytes, bytes]] = ()
     """The encoded name and change of each field in the `tail` of a patch."""
+    counts_flags: Sequence[int] = ()
+    """The offsets in `tail` of the flags that have `WANTS_COUNTS`."""
 
     @property
     def is_linearizable(self) -> bool:
@@ -237,6 +248,13 @@ class Request[T]:
                 body += bytes16(self.operation)
         return _HEADER.pack(9 + len(body) + len(self.tail), request_id, self.kind) + body + self.tail
 
+    def without_counts(self) -> Request[T]:
+        """Returns a copy for a node without the feature `QUERIES`, which would reject the request for counts."""
+        tail = bytearray(self.tail)
+        for offset in self.counts_flags:
+            tail[offset] &= ~WANTS_COUNTS
+        return replace(self, tail=bytes(tail), counts_flags=())
+
     def encode_in_pipeline(self) -> bytes:
         """Returns the kind and the body. The timeout, the send time and the operation ID are the pipeline's."""
         options = _OPTIONS.pack(self.quorum, self.flags & ~SEND_TIME, 0) + self.bound
@@ -267,6 +285,8 @@ class Page(NamedTuple):
     next: bytes
     """The key after which the next page starts, or empty on the partition's last page."""
     keys: list[bytes]
+    reads: Sequence[tuple[bytes, Entry]] = ()
+    """The entries of most keys, if the request has asked for values."""
 
 
 class CatchUpStatus(NamedTuple):
@@ -352,7 +372,7 @@ class Reader:
         if kind in (PONG, PROGRESS):
             return None
         if kind == PAGE:
-            return Page(_quorum_report(self.take(9), False), self.bytes16(), self.list_of(self.bytes16))
+            return self.page()
         if kind == CHANGED_KEYS:
             return self.changed_keys()
         if kind == VERSION_LIST:
@@ -416,26 +436,39 @@ class Reader:
         self.take(offset - self._offset)
         return siblings
 
+    def page(self) -> Page:
+        report, after, keys = self.take(9), self.bytes16(), self.list_of(self.bytes16)
+        reads = self.list_of(self.listed_read) if report[4] & _HAS_READS else []
+        return Page(_quorum_report(report, False), after, keys, reads)
+
+    def listed_read(self) -> tuple[bytes, Entry]:
+        key, kind = self.bytes16(), self.u8()
+        if kind != READ_RESULT:
+            raise ProtocolError(f"a page has a read of the unknown kind {kind:#x}")
+        return key, self.entry()
+
     def field(self) -> tuple[bytes | None, bool]:
         kind = self.u8()
         return self.bytes16() if kind else None, kind == _COUNTER
 
     def write_result(self) -> WriteResult:
-        report, deduplicated, actor, counter, written_ms, expires_ms, length = self.unpack(_WRITE)
+        report, flags, actor, counter, written_ms, expires_ms, length = self.unpack(_WRITE)
         context = self.take(length)
         superseded = self.list_of(self.dot)
         incomplete = bool(superseded) and superseded[-1].counter == 0
         if incomplete:
             superseded.pop()
+        counts = dict(self.list_of(lambda: (self.bytes32(), self.unpack(_COUNT)[0]))) if flags & _HAS_COUNTS else {}
         return WriteResult(
             Dot(actor, counter),
             written_ms / 1000 or None,
             expires_ms / 1000 or None,
-            deduplicated,
+            flags & _IS_REPEAT > 0,
             superseded,
             incomplete,
             context,
             _quorum_report(report, True),
+            counts,
         )
 
     def edit_result(self) -> EditResult:
@@ -457,7 +490,8 @@ class Reader:
         message = self.text16()
         if code == PRECONDITION_FAILED:
             context = self.bytes32()
-            return PreconditionFailed(code, first, second, message, context, revision_of(context))
+            fields = dict(self.list_of(lambda: (self.bytes32(), self.bytes32()))) if second == 1 else None
+            return PreconditionFailed(code, first, second, message, context, revision_of(context), fields)
         return _ERROR_CLASSES.get(code, ServerError)(code, first, second, message)
 
     def version(self) -> VersionInfo:

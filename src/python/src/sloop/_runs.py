@@ -132,11 +132,16 @@ def _pipeline(first: Request[Any], requests: Iterable[Request[Any]]) -> Run | No
             and request.timeout == first.timeout
         )
 
-    parts = [request.encode_in_pipeline() for request in takewhile(may_join, _fitting(first, requests))]
-    if len(parts) < 2:
+    joined = list(takewhile(may_join, _fitting(first, requests)))
+    if len(joined) < 2:
         return None
-    tail = wire.U32.pack(len(parts)) + b"".join(parts)
-    return Request(wire.PIPELINE, first.head, first.key, 0, wire.SEND_TIME, first.timeout, tail=tail), len(parts)
+    tail, counts_flags = bytearray(wire.U32.pack(len(joined))), []
+    for request in joined:
+        tail += request.encode_in_pipeline()
+        counts_flags += [len(tail) - len(request.tail) + offset for offset in request.counts_flags]
+    pipeline: Request[Any] = Request(wire.PIPELINE, first.head, first.key, 0, wire.SEND_TIME, first.timeout)
+    pipeline.tail, pipeline.counts_flags = bytes(tail), counts_flags
+    return pipeline, len(joined)
 
 
 def _alike(first: Request[Any], requests: Iterable[Request[Any]]) -> Iterator[Request[Any]]:

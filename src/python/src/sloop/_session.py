@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from . import _commands
 from ._config import DEFAULT_PORT, Address
 from ._effects import Send
-from ._protocol import MAGIC, PROGRESS, SHUTTING_DOWN, U16, U32, U64, WRITES, Reader, Request, Welcome
+from ._protocol import MAGIC, PROGRESS, QUERIES, SHUTTING_DOWN, U16, U32, U64, WRITES, Reader, Request, Welcome
 from .errors import PermissionDenied, ProtocolError, ServerError, TLSError, Unavailable
 
 # How long a client waits for a response before it pings, and for a connection before it also tries the next address.
@@ -320,8 +320,11 @@ class Session:
         self._last_id += 1
         request_id = self._last_id
         attempt = exchange.attempts[index] if exchange.attempts else None
+        request = exchange.requests[index]
+        if request.counts_flags and not self.welcome.features & QUERIES:
+            request = request.without_counts()
         # The node gives up a little earlier than the client, so that its more precise error arrives in time.
-        frame = exchange.requests[index].encode(request_id, 0.9 * left, now, attempt)
+        frame = request.encode(request_id, 0.9 * left, now, attempt)
         size = len(frame)
         if self._sent_bytes + size - self._delivered_bytes > LARGE_UPLOAD_BYTES and not self._ping:
             frame = self._encode_ping(now) + frame

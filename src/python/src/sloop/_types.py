@@ -211,6 +211,11 @@ class WriteResult:
     """The write was sent more than once: `superseded` may be partial, and a value can return."""
     context: bytes = field(repr=False)
     quorum_report: QuorumReport = field(repr=False)
+    counts: dict[bytes, int] = field(default_factory=dict)
+    """The new value of each field to which a patch of a linearizable key has added.
+
+    It is empty while nodes of 0.5.0 may be in the cluster, and for a retry so late that the key has dropped the counts.
+    """
 
     @property
     def revision(self) -> int:

@@ -12,7 +12,8 @@ from ._asyncio import AsyncioBackend
 from ._changes import BaseChanges, ChangePage
 from ._commands import Quorum
 from ._config import DEFAULT_HEDGE_PERCENT, DEFAULT_TIMEOUT, Config
-from ._core import Core, Listing
+from ._core import Core
+from ._listing import Listing
 from ._lock import BaseLock
 from ._pipeline import BasePipeline
 from ._protocol import Request
@@ -123,15 +124,37 @@ class AsyncClient:
         self,
         prefix: Data = b"",
         *,
+        start: Data = b"",
+        end: Data = b"",
+        reverse: bool = False,
+        limit: int | None = None,
         page_size: int = 1000,
         quorum: Quorum | None = None,
         timeout: Duration | None = None,
     ) -> AsyncIterator[bytes]:
-        """Yields all keys that start with `prefix`, for use with `async for`. See `Client.list`."""
-        listing = Listing(prefix, page_size, quorum, timeout)
-        while (keys := await listing.next_page(self._get_core())) is not None:
+        """Yields the keys that start with `prefix`, for use with `async for`. See `Client.list`."""
+        listing = Listing(prefix, start, end, reverse, limit, page_size, quorum, timeout)
+        while (keys := await listing.next_keys(self._get_core())) is not None:
             for key in keys:
                 yield key
+
+    async def entries(
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data = b"",
+        end: Data = b"",
+        reverse: bool = False,
+        limit: int | None = None,
+        page_size: int = 128,
+        quorum: Quorum | None = None,
+        timeout: Duration | None = None,
+    ) -> AsyncIterator[tuple[bytes, Entry]]:
+        """Yields each key together with its entry, for use with `async for`. See `Client.entries`."""
+        listing = Listing(prefix, start, end, reverse, limit, page_size, quorum, timeout)
+        while (entries := await listing.next_entries(self._get_core())) is not None:
+            for item in entries:
+                yield item
 
     def changes(
         self, prefix: Data = b"", cursor: str | None = None, values: bool = True, follow: bool = True

@@ -11,7 +11,8 @@ from . import _commands
 from ._changes import BaseChanges, ChangePage
 from ._commands import Quorum
 from ._config import DEFAULT_HEDGE_PERCENT, DEFAULT_TIMEOUT, Config
-from ._core import Core, Listing
+from ._core import Core
+from ._listing import Listing
 from ._lock import BaseLock
 from ._pipeline import BasePipeline
 from ._protocol import Request
@@ -153,17 +154,49 @@ class Client:
         self,
         prefix: Data = b"",
         *,
+        start: Data = b"",
+        end: Data = b"",
+        reverse: bool = False,
+        limit: int | None = None,
         page_size: int = 1000,
         quorum: Quorum | None = None,
         timeout: Duration | None = None,
     ) -> Iterator[bytes]:
-        """Yields all keys that start with `prefix`, ordered by partition and then by key.
+        """Yields the keys that start with `prefix`, ordered by partition and then by key.
 
-        They are fetched in pages of 1 to 1,000 keys, to each of which `quorum` and `timeout` apply as in `get`.
+        Keys with one hash tag share a partition, so they come in byte order. `start`, `end` and `reverse` need a prefix
+        that has a complete tag, such as "order:{ann}/". A listing reflects earlier writes, but is not a snapshot.
+
+        Args:
+            prefix: The prefix of the keys.
+            start: The lowest key to include, in either direction. It is a whole key, with the prefix.
+            end: The lowest key that is too high to be included, also a whole key.
+            reverse: Whether to start with the highest key.
+            limit: The maximum number of keys in all.
+            page_size: The maximum number of keys per request, from 1 to 1,000.
+            quorum: Applies to each request, as in `get`.
+            timeout: Overrides the client's timeout, which applies to each request.
         """
-        listing = Listing(prefix, page_size, quorum, timeout)
-        while (keys := run(listing.next_page(self._get_core()))) is not None:
+        listing = Listing(prefix, start, end, reverse, limit, page_size, quorum, timeout)
+        while (keys := run(listing.next_keys(self._get_core()))) is not None:
             yield from keys
+
+    def entries(
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data = b"",
+        end: Data = b"",
+        reverse: bool = False,
+        limit: int | None = None,
+        page_size: int = 128,
+        quorum: Quorum | None = None,
+        timeout: Duration | None = None,
+    ) -> Iterator[tuple[bytes, Entry]]:
+        """Yields each key that `list` would, together with the entry that `get` would return for it."""
+        listing = Listing(prefix, start, end, reverse, limit, page_size, quorum, timeout)
+        while (entries := run(listing.next_entries(self._get_core()))) is not None:
+            yield from entries
 
     def changes(
         self, prefix: Data = b"", cursor: str | None = None, values: bool = True, follow: bool = True

@@ -106,17 +106,29 @@ class PermissionDenied(ServerError):
 
 
 class PreconditionFailed(ServerError):
-    """A conditional write was rejected, because the key has changed or already has a value.
+    """A conditional write was rejected, because its condition does not hold.
 
     Attributes:
         context: The key's current context.
         revision: The key's current revision, as in `Entry`.
+        fields: The current values of those fields in `if_fields` that exist. None if another condition has failed,
+            or if the values exceed 64 KiB, or 1 KiB after a retry.
     """
 
-    def __init__(self, code: int, first: int, second: int, message: str, context: bytes, revision: int) -> None:
+    def __init__(
+        self,
+        code: int,
+        first: int,
+        second: int,
+        message: str,
+        context: bytes,
+        revision: int,
+        fields: dict[bytes, bytes] | None = None,
+    ) -> None:
         super().__init__(code, first, second, message)
         self.context = context
         self.revision = revision
+        self.fields = fields
 
 
 class InvalidCursor(ServerError):

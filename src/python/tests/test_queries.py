@@ -205,6 +205,10 @@ def test_invalid_conditions_write_nothing(client: sloop.Client, key: str) -> Non
     ]:
         with pytest.raises(error, match=message):
             client.patch(f"={key}", set={"a": "1"}, if_fields=condition)
+    large = bytes(10_000_000)
+    for arguments in {"if_fields": {"a": {"!=": large}}}, {"remove": [large]}:
+        with pytest.raises(ArgumentError, match="10,485,760"):
+            client.patch(f"={key}", set={"a": large}, **arguments)
     for option in {"replace": True}, {"if_fields": {"a": {"exists": False}}}:
         with pytest.raises(ArgumentError, match="needs a linearizable key"):
             client.patch(key, set={"a": "1"}, **option)

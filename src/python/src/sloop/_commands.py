@@ -183,7 +183,6 @@ def patch(
         raise wrong_type("replace", "True or False", replace)
     if not is_hash and (mode != wire.BLIND or if_fields is not None or replace):
         raise ArgumentError('a patch with a condition or replace needs a linearizable key, which starts with "="')
-    condition = b"" if if_fields is None else encode_condition(if_fields)
     changes = [(_field_name(field, is_hash), wire.REMOVE_FIELD) for field in remove or ()]
     size = 0
     for field, value in set.items() if set else ():
@@ -197,11 +196,14 @@ def patch(
         raise ArgumentError("the patch is empty: pass set, remove, add, replace or ttl")
     if len(changes) > max_fields:
         raise ArgumentError(f"a patch can change at most {max_fields:,} fields, not {len(changes):,}")
+    if is_hash:
+        size += sum(len(name) - wire.U32.size for name, _ in changes)
     if size > max_bytes:
         raise ArgumentError(f"the fields have {size:,} bytes, but the limit is {max_bytes:,}")
     request.tail = wire.field_changes(changes)
     if is_hash:
         request.kind, request.mode = wire.EDIT, b"\0"
+        condition = b"" if if_fields is None else encode_condition(if_fields, max_bytes - size)
         flags = (ttl == math.inf) | wire.REPLACE * replace | wire.HAS_CONDITION * bool(condition)
         if add:
             flags |= wire.WANTS_COUNTS

@@ -21,8 +21,8 @@ _COMPARISONS = {"=": b"\2", "!=": b"\3", "<": b"\4", "<=": b"\5", ">": b"\6", ">
 _NUMBER, _BYTES = b"\0", b"\1"
 
 
-def encode_condition(condition: object) -> bytes:
-    """Encodes a `Condition`. No part of it may be empty, because that is more likely a mistake than a wish."""
+def encode_condition(condition: object, max_bytes: int) -> bytes:
+    """Encodes a `Condition`, of which no part may be empty. Its names and operands may take `max_bytes`."""
     alternatives = [condition] if isinstance(condition, (Mapping, str, bytes)) else condition
     if not isinstance(alternatives, Sequence):
         raise wrong_type("if_fields", "a dict or a list of dicts", condition)
@@ -34,10 +34,13 @@ def encode_condition(condition: object) -> bytes:
         for field, tests in _members("if_fields", alternative, '{"left": {">=": 1}}').items():
             name = to_bytes("a field name", field, MAX_VALUE_BYTES)
             for operator, operand in _members(f"the tests of {field!r}", tests, '{"=": "open"}').items():
-                encoded.append(bytes32(name) + _test(field, operator, operand))
-                count, size = count + 1, size + len(encoded[-1])
-                if count > MAX_TESTS or size > MAX_VALUE_BYTES:
-                    raise ArgumentError(f"if_fields can have at most {MAX_TESTS:,} tests and {MAX_VALUE_BYTES:,} bytes")
+                head, data = _test(field, operator, operand)
+                encoded.append(bytes32(name) + head + data)
+                count, size = count + 1, size + len(name) + len(data)
+                if count > MAX_TESTS:
+                    raise ArgumentError(f"if_fields can have at most {MAX_TESTS:,} tests")
+                if size > max_bytes:
+                    raise ArgumentError(f"the fields and if_fields can have {MAX_VALUE_BYTES:,} bytes together")
         parts += [U32.pack(len(encoded)), *encoded]
     return b"".join(parts)
 
@@ -50,16 +53,18 @@ def _members(what: str, value: object, example: str) -> Mapping[object, object]:
     return value
 
 
-def _test(field: object, operator: object, operand: object) -> bytes:
+def _test(field: object, operator: object, operand: object) -> tuple[bytes, bytes]:
+    """Returns the encoding of a test up to the bytes of its operand, and those."""
     what = f"the operand of {operator!r} for {field!r}"
     if operator == "exists":
         if not isinstance(operand, bool):
             raise wrong_type(what, "True or False", operand)
-        return _EXISTS if operand else _IS_MISSING
+        return _EXISTS if operand else _IS_MISSING, b""
     if not isinstance(operator, str) or operator not in _COMPARISONS:
         raise ArgumentError(f"{field!r} has the unknown operator {operator!r}: use {', '.join(_COMPARISONS)} or exists")
     if isinstance(operand, (str, bytes, bytearray, memoryview)):
-        return _COMPARISONS[operator] + _BYTES + bytes32(to_bytes(what, operand, MAX_VALUE_BYTES))
+        data = to_bytes(what, operand, MAX_VALUE_BYTES)
+        return _COMPARISONS[operator] + _BYTES + U32.pack(len(data)), data
     if not isinstance(operand, int) or isinstance(operand, bool):
         raise wrong_type(what, "an int, str or bytes", operand)
-    return _COMPARISONS[operator] + _NUMBER + struct.pack("<q", to_int(what, operand, -(2**63), 2**63 - 1))
+    return _COMPARISONS[operator] + _NUMBER + struct.pack("<q", to_int(what, operand, -(2**63), 2**63 - 1)), b""

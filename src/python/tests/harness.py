@@ -62,6 +62,22 @@ def local_cluster(directory, size, *options, memory_mib=256):
     )
 
 
+def examples(page, language):
+    """Returns the code blocks of a page, padded so that their line numbers are those in the page."""
+    text = (REPOSITORY / page).read_text()
+    blocks = list(re.finditer(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL))
+    assert blocks
+    return ["\n" * text.count("\n", 0, block.start(1)) + block[1] for block in blocks]
+
+
+def run_examples(page):
+    """Runs the Python examples of a page, of which later ones continue the earlier ones, and returns their names."""
+    scope = {"__name__": "__main__"}
+    for example in examples(page, "python"):
+        exec(compile(example, REPOSITORY / page, "exec"), scope)
+    return scope
+
+
 class Blocking:
     """Wraps an object of the asyncio client, whose event loop runs in another thread, in the interface of `Client`."""
 

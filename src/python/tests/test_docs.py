@@ -1,7 +1,7 @@
 """Runs the examples in the documentation."""
 
+import json
 import os
-import re
 import subprocess
 import time
 from pathlib import Path
@@ -9,26 +9,21 @@ from pathlib import Path
 import pytest
 
 import sloop
-from harness import LIMIT, REPOSITORY, SLOOP, local_cluster, sees, wait_until
-from launcher import ENV
+from harness import LIMIT, SLOOP, examples, local_cluster, run_examples, sees, wait_until
+from launcher import ENV, HTTP_PORT, Node
 
 CHANGES = "docs/concepts/changes.md"
 
 
-def examples(page, language):
-    """Returns the code blocks of a page, padded so that their line numbers are those in the page."""
-    text = (REPOSITORY / page).read_text()
-    blocks = list(re.finditer(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL))
-    assert blocks
-    return ["\n" * text.count("\n", 0, block.start(1)) + block[1] for block in blocks]
-
-
-def run_examples(page):
-    """Runs the Python examples of a page, of which later ones continue the earlier ones, and returns their names."""
-    scope = {"__name__": "__main__"}
-    for example in examples(page, "python"):
-        exec(compile(example, REPOSITORY / page, "exec"), scope)
-    return scope
+def run_shell(script: str, node: Node, directory: Path) -> str:
+    """Runs commands whose `sloop` talks to this node, and returns their output."""
+    environment = ENV | {
+        "PATH": f"{Path(SLOOP).absolute().parent}{os.pathsep}{ENV['PATH']}",
+        "SLOOP_ADDR": f"{node.ip}:{node.port}",
+        "SLOOP_HTTP_ADDR": f"{node.ip}:{HTTP_PORT}",
+    }
+    command = ["bash", "-e", "-o", "pipefail", "-c", script]
+    return subprocess.check_output(command, cwd=directory, env=environment, text=True, timeout=LIMIT)
 
 
 @pytest.mark.parametrize("page", ["docs/clients/python.md", "src/python/README.md"])
@@ -102,6 +97,16 @@ def test_cache_starts_over_after_an_error(cache, other, key, monkeypatch):
     assert cache.get(key) == b"2"
 
 
+def test_imported_sort_key_gives_the_newest_ten(node: Node, tmp_path: Path) -> None:
+    [script] = [block for block in examples("docs/moving-in.md", "sh") if "./orders" in block]
+    dates = [f"2031-01-{day:02}" for day in range(12, 0, -1)]
+    orders = [{"customer": customer, "date": date} for customer in ("ann", "anna") for date in dates]
+    (tmp_path / "orders.jsonl").write_text("\n".join(map(json.dumps, orders)))
+    script = script.replace("./orders", "orders.jsonl").replace("localhost", node.ip)
+    page = json.loads(run_shell(script, node, tmp_path).splitlines()[-1])
+    assert [entry["fields"] for entry in page["keys"]] == orders[:10]
+
+
 def test_migration_copies_keys_and_then_changes(new_directory, tmp_path):
     with (
         local_cluster(new_directory(), 1, "--cores", "1", "--change-retention", "1h") as [old_node],
@@ -111,12 +116,9 @@ def test_migration_copies_keys_and_then_changes(new_directory, tmp_path):
     ):
         wait_until(lambda: sees(old_node, 1) and sees(new_node, 1))
         [command] = examples(CHANGES, "sh")
-        command = ["bash", "-o", "pipefail", "-c", command.replace("other:", f"{new_node.ip}:")]
-        path = f"{Path(SLOOP).absolute().parent}{os.pathsep}{ENV['PATH']}"
-        environment = ENV | {"PATH": path, "SLOOP_ADDR": f"{old_node.ip}:{old_node.port}"}
 
         def migrate():
-            subprocess.run(command, cwd=tmp_path, env=environment, check=True, timeout=LIMIT)
+            run_shell(command.replace("other:", f"{new_node.ip}:"), old_node, tmp_path)
             entries = {key: new.get(key) for key in new.list()}
             return {key: entry.value or entry.counters for key, entry in entries.items()}
 

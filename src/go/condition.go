@@ -8,7 +8,7 @@ import (
 // Condition is what the fields of a linearizable key must meet for a [Patch] to apply. The zero value is no condition.
 //
 //	sloop.All(sloop.Equal("state", "open"), sloop.AtLeast("left", 1))
-//	sloop.All(sloop.Missing("owner")).Or(sloop.LessThan("until", now))
+//	sloop.All(sloop.Missing("holder")).Or(sloop.LessThan("until", now))
 type Condition struct{ alternatives [][]Test }
 
 // All returns the condition that all of these tests hold. It needs at least one, and each field may have only one test

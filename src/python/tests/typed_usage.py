@@ -28,8 +28,8 @@ def blocking(client: sloop.Client) -> None:
             assert_type(entry.fields if entry else None, dict[bytes, bytes] | None)
     assert_type(list(client.entries("{ann}/", reverse=True, limit=10)), list[tuple[bytes, sloop.Entry]])
     assert_type(client.patch("=item", add={"left": -1}, if_fields={"left": {">=": 1}}).counts, dict[bytes, int])
-    is_free: sloop.Condition = [{"owner": {"exists": False}}, {"owner": {"=": "ann"}, "until": {"<": 17}}]
-    client.pipeline().patch("=job", set={"owner": "bob"}, replace=True, if_fields=is_free)
+    is_free: sloop.Condition = [{"holder": {"exists": False}}, {"holder": {"=": "ann"}, "until": {"<": 17}}]
+    client.pipeline().patch("=job", set={"holder": "bob"}, replace=True, if_fields=is_free)
     # In strict mode, an unnecessary `ignore` is an error.
     client.put("key", 1)  # type: ignore[arg-type]
     client.put("key", "value", ex=60)  # type: ignore[call-arg]

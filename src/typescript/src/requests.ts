@@ -89,7 +89,7 @@ export interface Patch {
   if?: Condition | readonly Condition[]
 }
 
-/** The tests for each field, which must all hold, as in `{ left: { '>=': 1 }, owner: { exists: false } }`. */
+/** The tests for each field, which must all hold, as in `{ left: { '>=': 1 }, holder: { exists: false } }`. */
 export type Condition = Record<string, FieldTests>
 
 /**

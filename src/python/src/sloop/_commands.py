@@ -165,7 +165,7 @@ def patch(
         ttl: The time to live of the key, whose fields and counters all expire together, or `math.inf` to clear it. On
             its own, it renews the key. A patch without `ttl` or `expires_at` leaves the expiry alone.
         if_fields: Writes only if the fields of a linearizable key pass all tests of a dict such as
-            `{"left": {">=": 1}, "owner": {"exists": False}}`, or those of any dict in a list. The operators are "=",
+            `{"left": {">=": 1}, "holder": {"exists": False}}`, or those of any dict in a list. The operators are "=",
             "!=", "<", "<=", ">", ">=" and "exists". An int compares as a number, and text or bytes bytewise. A field
             that is missing, or is compared with an int and holds none, passes no comparison but "!=". If the condition
             does not hold, `PreconditionFailed.fields` has the current values.

@@ -57,7 +57,7 @@ const CLASSES: [&str; 3] = ["tight", "short", "long"];
 const DEADLINES: [&str; 3] = ["met", "degraded", "missed"];
 
 const ENGINE_GAUGES: [Metric<EngineStats>; 8] = [
-    ("sloop_wal_replay_bytes", "Bytes that a restart would rebuild from the WAL.", |stats| stats.log_bytes),
+    ("sloop_wal_replay_bytes", "Bytes of WAL that a restart would replay.", |stats| stats.log_bytes),
     ("sloop_wal_segments", "WAL segment files.", |stats| (stats.segments_used + stats.segments_spare) as u64),
     ("sloop_memtable_bytes", "Memory used by unflushed data.", |stats| stats.memtable_bytes + stats.frozen_bytes),
     ("sloop_memtable_keys", "Keys and other entries in the active memtable.", |stats| stats.memtable_keys as u64),

@@ -58,6 +58,10 @@ const FLUSH_AGE_WHEN_SHRINKING: Duration = Duration::from_secs(10);
 const SHRINK_DIVISOR: u64 = 64;
 const MIN_SHRINK_BYTES: u64 = 1024 * 1024;
 
+/// Crash recovery builds the value of each splice again, which is about this many times faster per byte than replaying
+/// records.
+const KEPT_BYTES_PER_LOG_BYTE: u64 = 32;
+
 /// The limits of a shard's engine. The `memory` setting is divided among the first three.
 #[derive(Clone, Copy, Debug)]
 pub struct EngineConfig {
@@ -179,7 +183,7 @@ pub struct Engine {
     flushed_lsn: Lsn,
     /// The LSN of the latest checkpoint. Flushes start as soon as possible until `flushed_lsn` reaches it.
     checkpoint_lsn: Lsn,
-    /// Bytes of WAL written since the memtable was last frozen for a flush. A splice counts as its whole value.
+    /// Bytes of WAL written since the memtable was last frozen for a flush. A splice adds a part of what it keeps.
     log_bytes: u64,
     /// Bytes of WAL that the frozen flush covers.
     log_bytes_frozen: u64,
@@ -328,8 +332,8 @@ impl Engine {
         for group in appends.chunks(MAX_PREFETCH) {
             self.memtable.prefetch(group.iter().map(|append| &append.key));
             for append in group {
-                // Crash recovery builds the whole value again.
-                self.log_bytes += append.splice().map_or(0, |splice| splice.kept_bytes() as u64);
+                self.log_bytes +=
+                    append.splice().map_or(0, |splice| splice.kept_bytes() as u64) / KEPT_BYTES_PER_LOG_BYTE;
                 self.apply(append);
             }
         }

@@ -9,7 +9,7 @@
 //! A crash can leave a flush in only some of its trees. Leaf deltas must be applied exactly once, so a batch omits the
 //! records that their tree already has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -105,12 +105,14 @@ impl ReplayBatch {
             std::iter::from_fn(move || {
                 let mut batch = Vec::new();
                 let mut bytes = 0;
+                let mut spliced = BTreeSet::new();
                 let mut last = None;
                 for record in records.by_ref() {
                     let lsn = record.raw.lsn;
                     last = Some(lsn);
                     if !is_in_its_tree(&record, &ahead, |decoded| map.tree_of(decoded.partition(ring))) {
-                        bytes += (RECORD_OVERHEAD_BYTES * record.raw.keys() + record.raw.expanded_bytes()) as u64;
+                        bytes += (RECORD_OVERHEAD_BYTES * record.raw.keys() + record.raw.expanded_bytes(&mut spliced))
+                            as u64;
                         batch.push(record);
                     }
                     // A dedup block is named after its first record. If a batch spanned a tree's position, it could

@@ -80,7 +80,8 @@ pub fn recover(
     read_versions: impl FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
     read_merkle_tree: impl FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
 ) -> Result<Flush, RecoveryError> {
-    let bytes: usize = replay.logs.values().flatten().map(|logged| logged.raw.expanded_bytes()).sum();
+    let mut spliced = BTreeSet::new();
+    let bytes: usize = replay.logs.values().flatten().map(|logged| logged.raw.expanded_bytes(&mut spliced)).sum();
     let memtable = Memtable::new(ring, bytes as u64, seed);
     let mut recovery = Recovery {
         read_versions,

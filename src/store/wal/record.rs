@@ -32,6 +32,8 @@
 //! The checksum covers the segment's salt, the length, and everything from the LSN on. A batch header repeats the salt
 //! and the WAL's id, so that recovery can use it even if the segment header is corrupt.
 
+use std::collections::BTreeSet;
+
 use bytes::{Buf, BufMut, Bytes};
 use sloop_replication::causality::encoding;
 use sloop_replication::causality::entries::{EncodedEntry, get_entries, put_entries};
@@ -218,10 +220,12 @@ impl RawRecord {
         RECORD_HEADER_BYTES + self.payload.len()
     }
 
-    /// Returns the size of the record together with the bytes that it takes from a previous value.
-    pub fn expanded_bytes(&self) -> usize {
+    /// Returns the size of the record together with the bytes that it takes from a previous value. Those count only if
+    /// its key is new to `spliced`, because each value of a key replaces the last in memory.
+    pub fn expanded_bytes(&self, spliced: &mut BTreeSet<Key>) -> usize {
         if self.kind & !TRANSFER == SPLICE
-            && let Ok(Record::Spliced { splice, .. }) = self.decode()
+            && let Ok(Record::Spliced { key, splice, .. }) = self.decode()
+            && spliced.insert(key)
         {
             return self.bytes() + splice.kept_bytes();
         }
@@ -465,7 +469,9 @@ mod tests {
         let (base, next) = (crate::fixtures::register(1, "abcd"), crate::fixtures::register(2, "abcde"));
         let append = TestShard::new().append("k", crate::fixtures::spliced("k", &base, &next));
         let raw = RawRecord::read(&encoded(&append), 0, SALT).unwrap();
-        assert_eq!((raw.kind, raw.expanded_bytes()), (10, raw.bytes() + 4));
+        let spliced = &mut BTreeSet::new();
+        assert_eq!((raw.kind, raw.expanded_bytes(spliced)), (10, raw.bytes() + 4));
+        assert_eq!(raw.expanded_bytes(spliced), raw.bytes());
         let register = format!("0100 6b 4c5b32e03e6bae37 15 02 02 0000000000000000 02 21 09 {}", "00".repeat(23));
         let splice = "21d25bbb34e75c4a 2d659eee5851c655 02 01 04 00 00 01 65";
         assert_eq!(hex::encode(&raw.payload), format!("{register} {splice}").replace(' ', ""));

@@ -51,3 +51,14 @@ fn flush_waits_for_a_splice_in_flight_but_not_for_the_next() {
     let (_write, is_spliced) = writer.start();
     assert!(!is_spliced && writer.engine.next_flush(NOW).is_some());
 }
+
+#[test]
+fn splice_counts_a_fraction_of_its_value_towards_a_flush() {
+    let (mut engine, mut shard) = setup();
+    let text: &str = "v".repeat(8 * 1024).leak();
+    let first = register(1, text);
+    write(&mut engine, shard.append("=k", merge("=k", None, first.clone(), first)));
+    let before = engine.stats().log_bytes;
+    write(&mut engine, shard.append("=k", spliced("=k", &register(1, text), &register(2, text))));
+    assert_eq!(engine.stats().log_bytes - before, engine.stats().batch_bytes as u64 + 256);
+}

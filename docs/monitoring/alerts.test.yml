@@ -17,6 +17,7 @@ tests:
       - {series: 'sloop_hedges_denied_total{job="sloop", cause="budget"}', values: "9x4500"}
       - {series: 'sloop_core_saturated{job="sloop", core="0"}', values: "0 0 0 1 0 0 0x4494"}
       - {series: 'sloop_store_rebuilds_total{job="sloop"}', values: "0x4500"}
+      - {series: 'sloop_redis_rejected_total{job="sloop", command="client"}', values: "0+9x4500"}
       - {series: 'sloop_flush_stall_seconds_total{job="sloop"}', values: "30x4500"}
       - {series: 'sloop_flush_written_bytes_total{job="sloop"}', values: "0+600000000x4500"}
       - {series: 'sloop_compaction_written_bytes_total{job="sloop"}', values: "0+6000000000x4500"}
@@ -275,3 +276,20 @@ tests:
           - {labels: '{alertname="SloopBackupMissing", job="stopped"}', value: 1}
           - {labels: '{alertname="SloopBackupMissing", job="restarted"}', value: 1}
           - {labels: '{alertname="SloopBackupMissing", job="never"}', value: 1}
+
+  - interval: 1m
+    input_series:
+      - {series: 'sloop_redis_rejected_total{job="sloop", command="unknown"}', values: "0+5x90"}
+      - {series: 'sloop_redis_rejected_total{job="sloop", command="client"}', values: "0+5x90"}
+      - {series: 'sloop_redis_rejected_total{job="sloop", command="hset"}', values: "3x29 4x60"}
+      - {series: 'sloop_redis_rejected_total{job="sloop", command="blpop"}', values: "_x30 1x60"}
+    promql_expr_test:
+      - expr: count by (alertname, command) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+      - expr: count by (alertname, command) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="SloopRedisCommandsRejected", command="hset"}', value: 1}
+          - {labels: '{alertname="SloopRedisCommandsRejected", command="blpop"}', value: 1}
+      - expr: count by (alertname, command) (ALERTS{alertstate="firing"})
+        eval_time: 60m

@@ -163,3 +163,18 @@ groups:
         expr: sum by (job, instance) (rate(sloop_log_lines_lost_total[5m])) > 0
         labels: {severity: ticket}
         annotations: {summary: "{{ $labels.instance }} is dropping log lines: standard error is blocked."}
+
+      # Libraries probe with CLIENT and with commands that Redis lacks, and then do without. A command's series appears
+      # with its first rejection, which `increase` does not count.
+      - alert: SloopRedisCommandsRejected
+        expr: >
+          sum by (job, command) (
+            increase(sloop_redis_rejected_total{command!~"client|unknown"}[15m]) > 0
+            or (
+              sloop_redis_rejected_total{command!~"client|unknown"} > 0
+              unless sloop_redis_rejected_total offset 15m
+              and on (job, instance) sloop_redis_rejected_total offset 15m
+            )
+          )
+        labels: {severity: ticket}
+        annotations: {summary: "The Redis command {{ $labels.command }} is unsupported, or exceeds a limit."}

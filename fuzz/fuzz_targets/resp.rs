@@ -17,6 +17,8 @@ const NOW: WallTime = WallTime(1_800_000_000_000);
 
 /// A sorted set with one member.
 const SORTED_SET: &[u8] = b"\xffsloopz\x01\0\0\0\0\0\0\0\xf8\x3f\x01a";
+const LIST: &[u8] = b"\xffsloopl\x02\0\0\0\x01a\x01\x01b\x01";
+const SET: &[u8] = b"\xffsloops\x02\0\0\0\x01a\x01b";
 
 fuzz_target!(|input: &[u8]| {
     check_decoder(input);
@@ -78,7 +80,7 @@ fn run(client: &mut Client, args: Args) {
     match client.command(id, args.clone(), NOW) {
         Ok(Command::Reply(reply)) => check_reply(reply),
         Ok(command @ (Command::Key(..) | Command::Query(..))) => {
-            for stored in [None, Some(&b"1.5"[..]), Some(SORTED_SET)] {
+            for stored in [None, Some(&b"1.5"[..]), Some(SORTED_SET), Some(LIST), Some(SET)] {
                 run_on_value(&command, client, stored);
             }
         }
@@ -125,7 +127,7 @@ fn run_on_value(command: &Command, client: &Client, stored: Option<&[u8]>) -> Op
                 found()
             };
             let clocks = Clocks { monotonic_time: Default::default, cpu_time: Default::default };
-            let previous = ProgramRunner::new(clocks).run(request.program()?, NOW, &mut apply).unwrap_or_else(Some);
+            let previous = ProgramRunner::new(clocks, 0).run(request.program()?, NOW, &mut apply).unwrap_or_else(Some);
             let outcome = Ok(Reply::Edit(EditResult { previous, ..EditResult::default() }));
             format.put(&mut reply, client.protocol, &outcome, NOW);
         }

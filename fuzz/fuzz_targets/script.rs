@@ -17,7 +17,7 @@ const PROBE: &[u8] =
 
 fuzz_target!(|source: &[u8]| {
     // With stopped clocks, only the limit on checks ends a loop.
-    let mut runner = ProgramRunner::new(Clocks { monotonic_time: Default::default, cpu_time: Default::default });
+    let mut runner = ProgramRunner::new(Clocks { monotonic_time: Default::default, cpu_time: Default::default }, 0);
     let Some(reply) = eval(&mut runner, source) else { return };
     let (_, rest) = resp2::parse_frame(reply.clone()).unwrap_or_else(|error| panic!("{error}: {reply:?}"));
     assert!(rest.is_empty(), "{reply:?}");

@@ -81,7 +81,7 @@ impl Client {
     ///
     /// It fails with [`ServerError::VersionLimit`](crate::ServerError::VersionLimit) if an ordinary key would grow
     /// beyond 1,000 fields or 1 MiB, and with an [`EditError`](crate::EditError) if a linearizable key has another kind
-    /// of value, or would grow beyond 1,024 fields or 10 MiB.
+    /// of value, or would grow beyond 10 MiB.
     pub fn patch(&self, key: impl AsRef<[u8]>, patch: Patch) -> Operation<WriteResult> {
         let request = |key| {
             let changes = patch.changes.into_iter().collect::<Result<_, _>>()?;

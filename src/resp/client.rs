@@ -130,12 +130,12 @@ impl Client {
                 })
             }
             Kind::Query(value_type) => {
-                Ok(Command::Query(get(self.db.key(args.required()?)?), Query::new(id.name(), value_type, &args)?))
+                let key = self.db.key(id.take_key(&mut args)?)?;
+                Ok(Command::Query(get(key), Query::new(id.name(), value_type, &args)))
             }
             Kind::Rewrite(_) => {
-                let edit = self.program(self.db.key(args.required()?)?, ProgramEffect::Write, whole);
-                // These replies can be as large as the value.
-                let returns_previous = id.name().starts_with("zpop");
+                let edit = self.program(self.db.key(id.take_key(&mut args)?)?, ProgramEffect::Write, whole);
+                let returns_previous = id.returns_entries();
                 Ok(Command::Key(Request::Edit(Edit { returns_previous, ..edit }), Format::Output))
             }
             Kind::Script => self.script(id.name(), args, whole),
@@ -278,9 +278,7 @@ impl Client {
                 None => return Err(Error::SYNTAX),
             }
         }
-        let is_named =
-            |value_type: &ValueType| type_name.is_some_and(|name| keyword(name, &[value_type.name()]).is_some());
-        let value_type = [ValueType::String, ValueType::Hash, ValueType::SortedSet].into_iter().find(is_named);
+        let value_type = type_name.and_then(ValueType::named);
         if type_name.is_none() || value_type.is_some() {
             return Ok(Command::Scan { cursor, count, pattern, value_type });
         }

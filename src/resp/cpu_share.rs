@@ -1,4 +1,4 @@
-//! Divides the CPU time that a core spends on scripts and hashes between tenants, with leaky buckets.
+//! Divides the CPU time that a core spends on scripts and collections between tenants, with leaky buckets.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,8 +17,8 @@ const LONG_RUN_COST_FACTOR: u32 = 200;
 /// The debt from long runs that is tolerated. One run adds at most half of it, since the machine may have paused.
 const MAX_LONG_RUN_DEBT: Duration = Duration::from_secs(2);
 
-/// The commands of an EXEC on one key run without a break, for at most this much CPU time.
-const MAX_HASH_TIME: Duration = Duration::from_millis(100);
+/// An EXEC on one key runs without a break, for at most this much CPU time in commands and this much in Lua.
+pub(crate) const MAX_COMMAND_TIME: Duration = Duration::from_millis(100);
 const MAX_SCRIPT_TIME: Duration = Duration::from_millis(20);
 
 /// The clocks by which programs are limited.
@@ -42,28 +42,28 @@ struct PaidAt {
 pub(crate) struct CpuShares {
     paid_at: BTreeMap<u64, PaidAt>,
     /// The CPU time of the current request, which has several programs if it is an EXEC.
-    hash_time: Duration,
+    command_time: Duration,
     script_time: Duration,
 }
 
 impl CpuShares {
     /// Returns whether a tenant may start a request.
     pub(crate) fn admit(&mut self, now: Duration, tenant: u64, is_script: bool) -> bool {
-        (self.hash_time, self.script_time) = Default::default();
+        (self.command_time, self.script_time) = Default::default();
         self.paid_at.get(&tenant).is_none_or(|paid_at| {
             paid_at.all_runs <= now + MAX_DEBT && (!is_script || paid_at.long_runs <= now + MAX_LONG_RUN_DEBT)
         })
     }
 
     pub(crate) fn is_out_of_time(&self) -> bool {
-        self.hash_time > MAX_HASH_TIME || self.script_time > MAX_SCRIPT_TIME
+        self.command_time > MAX_COMMAND_TIME || self.script_time > MAX_SCRIPT_TIME
     }
 
-    /// Charges a run that has just ended.
-    pub(crate) fn charge(&mut self, now: Duration, tenant: u64, cpu_time: Duration, is_script: bool) {
-        let total = if is_script { &mut self.script_time } else { &mut self.hash_time };
-        *total += cpu_time;
-        let excess = if is_script && tenant != 0 { cpu_time.saturating_sub(LONG_RUN) } else { Duration::ZERO };
+    /// Charges a run that has just ended. `script_time` is the part of its CPU time that it has spent in Lua.
+    pub(crate) fn charge(&mut self, now: Duration, tenant: u64, cpu_time: Duration, script_time: Duration) {
+        self.command_time += cpu_time.saturating_sub(script_time);
+        self.script_time += script_time;
+        let excess = if tenant != 0 { script_time.saturating_sub(LONG_RUN) } else { Duration::ZERO };
         let paid_at = self.paid_at.entry(tenant).or_default();
         paid_at.all_runs = paid_at.all_runs.max(now.saturating_sub(cpu_time)) + cpu_time * COST_FACTOR;
         paid_at.long_runs = paid_at.long_runs.max(now) + (excess * LONG_RUN_COST_FACTOR).min(MAX_LONG_RUN_DEBT / 2);
@@ -81,7 +81,7 @@ mod tests {
         let mut shares = CpuShares::default();
         for now in [10, 20, 30].map(|ms| ms * MS) {
             assert!(shares.admit(now, 7, true));
-            shares.charge(now + 5 * MS, 7, 5 * MS, true);
+            shares.charge(now + 5 * MS, 7, 5 * MS, 5 * MS);
         }
         assert!(
             shares.admit(35 * MS, 8, true) && !shares.admit(500 * MS, 7, true) && shares.admit(1_000 * MS, 7, true)
@@ -94,7 +94,7 @@ mod tests {
         let mut runs = 0;
         for now in (0..1_000).map(|ms| ms * MS) {
             if shares.admit(now, 0, true) {
-                shares.charge(now + MS, 0, MS, true);
+                shares.charge(now + MS, 0, MS, MS);
                 runs += 1;
             }
         }

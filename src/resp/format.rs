@@ -19,7 +19,7 @@ pub enum Format {
     Exists,
     /// The length of the value, or 0.
     Length,
-    /// `string`, `hash`, `zset` or `none`.
+    /// The [name](ValueType::name) of the value's type, or `none`.
     Type,
     /// When the value expires; -1 for never, and -2 if there is no value.
     Expiry {

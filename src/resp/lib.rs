@@ -1,4 +1,4 @@
-//! The Redis protocol (RESP2 and RESP3) for strings, small hashes and sorted sets, and scripts on one key.
+//! The Redis protocol (RESP2 and RESP3) for strings, hashes, sorted sets, lists and sets, and scripts on one key.
 //! This crate does no I/O.
 //!
 //! A command passes through four steps: [`Parser`] finds its [`Args`] in the input, [`CommandId`] looks up its name,
@@ -16,13 +16,17 @@ mod parser;
 mod glob;
 mod database;
 mod float;
-mod elements;
+mod random;
 mod value;
 mod contents;
 mod format;
 mod strings;
+mod collections;
 mod hashes;
 mod sorted_sets;
+mod lists;
+mod sets;
+mod sort;
 mod query;
 mod catalog;
 mod table;
@@ -43,7 +47,7 @@ mod script_tests;
 
 pub use catalog::redis_commands;
 pub use client::{Client, Command, Credentials, ServerStats, credentials};
-pub use contents::Contents;
+pub use contents::{Contents, Row};
 pub use cpu_share::Clocks;
 pub use database::{Database, Pattern};
 pub use error::Error;

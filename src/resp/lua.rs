@@ -12,7 +12,7 @@ use sha1::{Digest, Sha1};
 use sloop_wire::message::parse_integer;
 use sloop_wire::types::WallTime;
 
-use crate::cpu_share::Clocks;
+use crate::cpu_share::{Clocks, MAX_COMMAND_TIME};
 use crate::error::Error;
 use crate::lua_numbers::{to_number, until_zero};
 use crate::lua_syntax::translate;
@@ -22,6 +22,7 @@ use crate::reply::{
     put_verbatim,
 };
 
+/// The CPU time of a run, apart from up to [`MAX_COMMAND_TIME`] in its commands, each of which may copy a large value.
 const MAX_CPU_TIME: Duration = Duration::from_millis(4);
 
 /// The number of instructions between two checks of the time, at the start of a run. `lua_time_limit.h` lowers it as
@@ -102,12 +103,27 @@ struct Limits {
     cpu_deadline: Cell<Duration>,
     /// The monotonic time before which the CPU time cannot have run out.
     earliest_deadline: Cell<Duration>,
+    /// The time in commands by which the deadlines have been postponed.
+    command_time: Cell<Duration>,
 }
 
 impl Limits {
     fn start_slice(&self, cpu_time: Duration, length: Duration) {
         self.cpu_deadline.set(cpu_time + length);
         self.earliest_deadline.set((self.clocks.monotonic_time)() + length);
+    }
+
+    /// Runs a command, and postpones the deadlines by its duration. Reading the CPU time would be too slow, so a pause
+    /// also counts, which at worst grants the script more time.
+    fn exempt<T>(&self, command: impl FnOnce() -> T) -> T {
+        let started_at = (self.clocks.monotonic_time)();
+        let result = command();
+        let elapsed = (self.clocks.monotonic_time)().saturating_sub(started_at);
+        let granted = elapsed.min(MAX_COMMAND_TIME.saturating_sub(self.command_time.get()));
+        for time in [&self.command_time, &self.cpu_deadline, &self.earliest_deadline] {
+            time.set(time.get() + granted);
+        }
+        result
     }
 
     fn check(&self, lua: &Lua) -> mlua::Result<()> {
@@ -126,7 +142,8 @@ impl Limits {
             return Ok(());
         }
         Err(raise(Error::unsupported(format!(
-            "the script was stopped at its limit of {MAX_CPU_TIME:?}, and has written nothing"
+            "the script was stopped at its limit of {MAX_CPU_TIME:?} plus {MAX_COMMAND_TIME:?} in commands, and has \
+             written nothing"
         ))))
     }
 
@@ -146,8 +163,9 @@ impl Sandbox {
             lua.create_function(to_number)?,
         );
         let runner = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(helpers)?;
-        let (is_in_last_slice, checks, cpu_deadline, earliest_deadline) = Default::default();
-        let limits = Rc::new(Limits { clocks, is_in_last_slice, checks, cpu_deadline, earliest_deadline });
+        let (is_in_last_slice, checks, cpu_deadline, earliest_deadline, command_time) = Default::default();
+        let limits =
+            Rc::new(Limits { clocks, is_in_last_slice, checks, cpu_deadline, earliest_deadline, command_time });
         lua.set_memory_limit(MAX_IDLE_BYTES + MAX_BYTES)?;
         Ok(Sandbox { lua, runner, limits })
     }
@@ -155,6 +173,11 @@ impl Sandbox {
     /// Returns whether the VM has enough memory left for another run.
     pub(crate) fn is_reusable(&self) -> bool {
         self.lua.used_memory() <= MAX_IDLE_BYTES
+    }
+
+    /// Returns the time that the last run has spent in commands.
+    pub(crate) fn command_time(&self) -> Duration {
+        self.limits.command_time.get()
     }
 
     /// Runs a script, and returns its reply. `micros` is its time, and `started_at` is the current CPU time.
@@ -172,6 +195,7 @@ impl Sandbox {
         lua.set_global_hook(triggers, move |lua, _| shared.check(lua).map(|()| VmState::Continue))?;
         limits.checks.set(MAX_CHECKS);
         limits.is_in_last_slice.set(false);
+        limits.command_time.set(Duration::ZERO);
         limits.start_slice(started_at, MAX_CPU_TIME.saturating_sub(LAST_SLICE));
         let (keys, args) = (self.strings(script.key.into_iter())?, self.strings(script.args)?);
         // Fibonacci hashing gives consecutive times unrelated seeds.
@@ -324,7 +348,7 @@ fn line(text: &[u8]) -> String {
 /// Implements `redis.pcall`. An unsupported command still ends the script, which would otherwise go wrong silently.
 fn call(lua: &Lua, limits: &Limits, args: &MultiValue, execute: &mut Execute) -> mlua::Result<Value> {
     let mut reply = BytesMut::new();
-    match encode_args(args).and_then(|encoded| execute(&mut reply, Args::new(&encoded, args.len()))) {
+    match encode_args(args).and_then(|encoded| limits.exempt(|| execute(&mut reply, Args::new(&encoded, args.len())))) {
         Ok(()) => {}
         Err(error) if error.is_unsupported() => return Err(raise(error)),
         Err(error) => error.put(&mut reply),

@@ -8,6 +8,7 @@ use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::message::{ApplyRequest, Change, Edit, Program, ProgramEffect, Reply, Request, SetCondition};
 use sloop_wire::types::{Key, Value, WallTime};
 
+use crate::collections::Operation;
 use crate::cpu_share::{Clocks, CpuShares};
 use crate::database::Database;
 use crate::error::{Error, quote};
@@ -15,12 +16,13 @@ use crate::format::{Format, value};
 use crate::lua::{Sandbox, ScriptClock};
 use crate::parser::Args;
 use crate::query::Query;
+use crate::random::Random;
 use crate::reply::{OK, Protocol, put_bulks, put_time};
 use crate::scripts::parse_eval;
 use crate::strings::{Requests, get};
 use crate::table::{CommandId, Kind};
 use crate::value::{ValueType, decode_string};
-use crate::{hashes, sorted_sets, strings};
+use crate::{hashes, lists, sets, sorted_sets, strings};
 
 /// What a program knows about its client's connection.
 #[derive(Clone, Copy)]
@@ -54,18 +56,20 @@ pub struct ProgramRunner {
     sandbox: Option<Sandbox>,
     shares: CpuShares,
     script_clock: ScriptClock,
+    random: Random,
     /// The error of the last run, if it has failed.
     last_error: Option<Error>,
 }
 
 impl ProgramRunner {
-    /// Creates a runner, which starts Lua when it first needs to.
-    pub fn new(clocks: Clocks) -> ProgramRunner {
+    /// Creates a runner, which starts Lua when it first needs to. `seed` determines its random choices.
+    pub fn new(clocks: Clocks, seed: u64) -> ProgramRunner {
         ProgramRunner {
             clocks,
             sandbox: None,
             shares: CpuShares::default(),
             script_clock: ScriptClock::default(),
+            random: Random::new(seed),
             last_error: None,
         }
     }
@@ -91,7 +95,9 @@ impl ProgramRunner {
     /// # Errors
     /// The error reply of a program that has failed.
     pub fn run(&mut self, program: &Program, now: WallTime, apply: &mut ApplyRequest) -> Result<Option<Value>, Value> {
-        let result = Run { runner: self, program, now, apply, key: None, db: Database::default() }.start();
+        let result =
+            Run { runner: self, program, now, apply, key: None, db: Database::default(), command_time: Duration::ZERO }
+                .start();
         self.last_error = result.as_ref().err().cloned();
         result.map_err(|error| {
             let mut out = BytesMut::new();
@@ -114,6 +120,8 @@ struct Run<'a, 'b> {
     key: Option<Key>,
     /// The client's database.
     db: Database,
+    /// The time that a script has spent in commands.
+    command_time: Duration,
 }
 
 impl Run<'_, '_> {
@@ -126,7 +134,7 @@ impl Run<'_, '_> {
         if id.is_script() {
             return Ok(Some(output(&self.eval(protocol, args)?)));
         }
-        let key = self.key.insert(key_of(args.required()?)?).clone();
+        let key = self.key.insert(key_of(id.take_key(&mut args)?)?).clone();
         let mut out = BytesMut::new();
         if let Kind::Key(command) = id.kind()
             && id.is_write()
@@ -171,6 +179,7 @@ impl Run<'_, '_> {
                 run.execute(out, Protocol::Resp2, command)
             });
             let reply = reply.map_err(Error::from);
+            run.command_time = sandbox.command_time();
             run.runner.sandbox = Some(sandbox).filter(Sandbox::is_reusable);
             reply
         })
@@ -186,7 +195,8 @@ impl Run<'_, '_> {
         let started_at = cpu_time();
         let result = work(self, started_at);
         let elapsed = cpu_time().saturating_sub(started_at);
-        self.runner.shares.charge(monotonic_time(), self.program.tenant, elapsed, is_script);
+        let script_time = if is_script { elapsed.saturating_sub(self.command_time) } else { Duration::ZERO };
+        self.runner.shares.charge(monotonic_time(), self.program.tenant, elapsed, script_time);
         result
     }
 
@@ -216,11 +226,12 @@ impl Run<'_, '_> {
                 gather.put(out, protocol);
             }
             Kind::Query(value_type) => {
-                let found = self.request(&get(key_of(args.required()?)?))?;
-                Query::new(id.name(), value_type, &args)?.reply(out, protocol, value(&found))?;
+                let found = self.read(&key_of(id.take_key(&mut args)?)?)?;
+                let query = Query::new(id.name(), value_type, &args).with_random(&mut self.runner.random);
+                query.reply(out, protocol, found.as_ref())?;
             }
             Kind::Rewrite(value_type) => {
-                self.rewrite(out, protocol, id.name(), value_type, args).inspect_err(|_| out.clear())?;
+                self.rewrite(out, protocol, id, value_type, args).inspect_err(|_| out.clear())?;
             }
             _ if id.name() == "select" => {
                 if Database::parse(args.required()?)? != self.db {
@@ -238,16 +249,21 @@ impl Run<'_, '_> {
         &mut self,
         out: &mut BytesMut,
         protocol: Protocol,
-        name: &str,
+        id: CommandId,
         value_type: ValueType,
         mut args: Args,
     ) -> Result<(), Error> {
-        let key = key_of(args.required()?)?;
+        let key_name = id.take_key(&mut args)?;
+        let key = key_of(key_name)?;
         let old = self.read(&key)?;
+        let operation =
+            Operation { name: id.name(), args, value: old.as_ref(), protocol, random: self.runner.random.fork() };
         let new = match value_type {
-            ValueType::String => strings::write(out, name, args, old.as_ref()),
-            ValueType::Hash => hashes::write(out, name, args, old.as_ref()),
-            ValueType::SortedSet => sorted_sets::write(out, protocol, name, args, old.as_ref()),
+            ValueType::String => strings::write(out, operation.name, operation.args, operation.value),
+            ValueType::Hash => hashes::write(out, operation),
+            ValueType::SortedSet => sorted_sets::write(out, operation),
+            ValueType::List => lists::write(out, key_name, operation),
+            ValueType::Set => sets::write(out, operation),
         }?;
         if out.len() > MAX_VALUE_BYTES {
             return Err(Error::reply_too_large(MAX_VALUE_BYTES));

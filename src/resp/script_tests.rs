@@ -16,7 +16,7 @@ use crate::{Args, Client, Clocks, Command, CommandId, Error, ProgramRunner};
 const NOW: WallTime = WallTime(1_800_000_000_000);
 
 fn runner() -> ProgramRunner {
-    ProgramRunner::new(Clocks { monotonic_time: Default::default, cpu_time: Default::default })
+    ProgramRunner::new(Clocks { monotonic_time: Default::default, cpu_time: Default::default }, 0)
 }
 
 fn command(client: &mut Client, words: &[&str]) -> Result<Command, Error> {
@@ -124,7 +124,7 @@ fn time_is_checked_more_often_when_instructions_can_be_slow() {
         CLOCK_READS.set(CLOCK_READS.get() + 1);
         Duration::ZERO
     };
-    let runner = || ProgramRunner::new(Clocks { monotonic_time, cpu_time: Default::default });
+    let runner = || ProgramRunner::new(Clocks { monotonic_time, cpu_time: Default::default }, 0);
     for (setup, body, min_checks) in [
         ("local s = 'x' for i = 1, 19 do s = s .. s end", "local _ = s < s", 1_000),
         ("local s = ('1234'):rep(100000)", "local _ = s == s", 1_000),
@@ -149,7 +149,7 @@ fn time_is_checked_during_long_operations_on_tables() {
         Duration::ZERO
     };
     let checks = |work: &str| {
-        let runner = &mut ProgramRunner::new(Clocks { monotonic_time, cpu_time: Default::default });
+        let runner = &mut ProgramRunner::new(Clocks { monotonic_time, cpu_time: Default::default }, 0);
         let source = format!("local t = {{}} for i = 1, 4000 do t[i] = i end {work}");
         CLOCK_READS.set(0);
         eval(runner, &mut Client::new(1), "EVAL", &source, NOW);
@@ -198,7 +198,7 @@ fn script_cannot_outlast_its_time() {
         "while true do pcall(table.sort, {3, 2, 1}, function() while true do end end) end",
     ] {
         CLOCK_READS.set(0);
-        let runner = &mut ProgramRunner::new(Clocks { monotonic_time: time, cpu_time: time });
+        let runner = &mut ProgramRunner::new(Clocks { monotonic_time: time, cpu_time: time }, 0);
         let reply = eval(runner, &mut Client::new(1), "EVAL", source, NOW);
         assert!(reply.starts_with("-UNSUPPORTED") && CLOCK_READS.get() < 100, "{source}: {reply}");
     }
@@ -211,7 +211,7 @@ fn descheduled_script_is_not_stopped() {
     }
     let monotonic_time = || Duration::from_secs(1) * (CLOCK_READS.replace(CLOCK_READS.get() + 1) / 100);
     let cpu_time = || Duration::from_micros(1) * CPU_READS.replace(CPU_READS.get() + 1);
-    let runner = &mut ProgramRunner::new(Clocks { monotonic_time, cpu_time });
+    let runner = &mut ProgramRunner::new(Clocks { monotonic_time, cpu_time }, 0);
     assert_eq!(eval(runner, &mut Client::new(1), "EVAL", "for i = 1, 128000 do end return 1", NOW), ":1");
     assert!(CLOCK_READS.get() >= 1_000 && CPU_READS.get() < 50, "{} reads of the CPU time", CPU_READS.get());
 }

@@ -1,61 +1,58 @@
 //! The commands on a sorted set.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::BytesMut;
-use sloop_wire::message::parse_integer;
+use sloop_wire::message::collection::{Editor, Entries, Scored};
 use sloop_wire::types::Value;
 
-use crate::elements::Elements;
+use crate::collections::{Operation, pop_count, rank_range, scan};
 use crate::error::Error;
 use crate::float::{parse_bound, parse_score};
 use crate::parser::{Args, keyword};
-use crate::reply::{Protocol, put_array, put_bulk, put_bulk_or_null, put_integer, put_null_array, put_score};
+use crate::reply::{
+    Protocol, format_float, put_array, put_bulk, put_bulk_or_null, put_bulks, put_integer, put_null_array, put_score,
+};
 use crate::strings::integer;
-use crate::value::{Entry, SortedSet, ValueType, decode_sorted_set, encode_sorted_set, sorted_set_entries};
 
-/// Runs the write `name`, whose `args` follow its key. Appends its reply, and returns the key's new value.
-pub(crate) fn write(
-    out: &mut BytesMut,
-    protocol: Protocol,
-    name: &str,
-    mut args: Args,
-    value: Option<&Value>,
-) -> Result<Option<Value>, Error> {
-    let mut set;
+type SortedSet<'a> = Entries<'a, Scored<'a>>;
+
+/// Runs a write. Appends its reply, and returns the key's new value.
+pub(crate) fn write(out: &mut BytesMut, operation: Operation) -> Result<Option<Value>, Error> {
+    let Operation { name, mut args, value, protocol, .. } = operation;
+    let mut editor;
     match name {
-        "zadd" | "zincrby" => set = add(out, protocol, name == "zincrby", args, value)?,
+        "zadd" | "zincrby" => editor = add(out, protocol, name == "zincrby", args, value)?,
         "zrem" => {
-            ValueType::SortedSet.check_len(args.len())?;
-            let members: BTreeSet<&[u8]> = args.collect();
-            set = decode_sorted_set(value)?;
-            put_integer(out, set.extract_if(.., |entry| members.contains(entry.member)).count() as i64);
+            editor = Editor::new(value)?;
+            put_integer(out, editor.remove_named(args)? as i64);
         }
         "zpopmin" | "zpopmax" => {
             if args.len() > 1 {
                 return Err(Error::SYNTAX);
             }
-            let has_count = args.len() == 1;
-            let count = args.next().map_or(Some(1), |count| usize::try_from(parse_integer(count)?).ok());
-            let count = count.ok_or(Error::new("ERR value is out of range, must be positive"))?;
-            set = decode_sorted_set(value)?;
-            let count = count.min(set.len());
-            let popped: Vec<_> = if name == "zpopmin" {
-                set.drain(..count).collect()
-            } else {
-                set.drain(set.len() - count..).rev().collect()
-            };
-            put_with_scores(out, protocol, &popped, protocol == Protocol::Resp3 && has_count);
+            let given = pop_count(args.next())?;
+            editor = Editor::new(value)?;
+            let (set, count) = (editor.entries(), given.unwrap_or(1));
+            let popped =
+                set.slice(if name == "zpopmin" { 0..count } else { set.len().saturating_sub(count)..set.len() })?;
+            editor.remove(popped.span());
+            let mut popped = popped.decode()?;
+            if name == "zpopmax" {
+                popped.reverse();
+            }
+            put_with_scores(out, protocol, &popped, protocol == Protocol::Resp3 && given.is_some());
         }
         _ => {
             let bounds = Bounds::parse(name == "zremrangebyscore", args.required()?, args.required()?)?;
-            set = decode_sorted_set(value)?;
-            let positions = bounds.find(sorted_set_entries(value)?, usize::MAX)?;
-            put_integer(out, set.drain(positions).len() as i64);
+            editor = Editor::new(value)?;
+            let removed = editor.entries().slice(bounds.find(editor.entries(), usize::MAX)?)?;
+            editor.remove(removed.span());
+            put_integer(out, removed.len() as i64);
         }
     }
-    (!set.is_empty()).then(|| encode_sorted_set(&set)).transpose()
+    Ok(editor.finish()?)
 }
 
 /// Runs ZADD, or ZINCRBY, which is ZADD with INCR.
@@ -65,7 +62,7 @@ fn add<'a>(
     is_increment: bool,
     mut args: Args<'a>,
     value: Option<&'a Value>,
-) -> Result<SortedSet<'a>, Error> {
+) -> Result<Editor<'a, Scored<'a>>, Error> {
     const OPTIONS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
     let mut options = [false, false, false, false, false, is_increment];
     while let Some(arg) = args.clone().next()
@@ -84,18 +81,21 @@ fn add<'a>(
     } else if incr && args.len() > 2 {
         return Err(Error::new("ERR INCR option supports a single increment-element pair"));
     }
-    ValueType::SortedSet.check_len(args.len() / 2)?;
     let mut updates = Vec::new();
     while let (Some(score), Some(member)) = (args.next(), args.next()) {
-        updates.push(Entry { score: parse_score(score)?, member });
+        updates.push(Scored { score: parse_score(score)?, member });
     }
 
     // The members that the command names leave the set, and return with their new scores.
-    let mut set = decode_sorted_set(value)?;
-    let mut scores: BTreeMap<_, _> = updates.iter().map(|update| (update.member, None)).collect();
-    set.retain(|entry| scores.get_mut(entry.member).map(|score| *score = Some(entry.score)).is_none());
+    let mut editor = Editor::<Scored>::new(value)?;
+    let mut scores = BTreeMap::new();
+    for slot in editor.entries().get_many(updates.iter().map(|update| update.member))?.into_iter().flatten() {
+        if scores.insert(slot.entry.member, Some(slot.entry.score)).is_none() {
+            editor.remove(slot.span());
+        }
+    }
     let (mut count, mut last_score) = (0, None);
-    for Entry { score, member } in updates {
+    for Scored { score, member } in updates {
         let old = scores.entry(member).or_default();
         if (nx && old.is_some()) || (xx && old.is_none()) {
             continue;
@@ -110,40 +110,59 @@ fn add<'a>(
         // The addition turns -0 into 0.
         (*old, last_score) = (Some(new + 0.0), Some(new));
     }
-    for entry in scores.into_iter().filter_map(|(member, score)| Some(Entry { score: score?, member })) {
-        set.insert(set.partition_point(|other| *other < entry), entry);
-    }
+    insert(
+        &mut editor,
+        scores.into_iter().filter_map(|(member, score)| Some(Scored { score: score?, member })).collect(),
+    )?;
     if incr {
         put_score(out, protocol, last_score);
     } else {
         put_integer(out, count);
     }
-    Ok(set)
+    Ok(editor)
 }
 
-/// Runs the read `name`, whose `args` follow its key. Appends its reply unless it returns an error.
-pub(crate) fn read(
-    out: &mut BytesMut,
-    protocol: Protocol,
-    name: &str,
-    mut args: Args,
-    value: Option<&Value>,
-) -> Result<(), Error> {
+/// Inserts each entry at its place in the order.
+fn insert<'a>(editor: &mut Editor<'a, Scored<'a>>, mut entries: Vec<Scored<'a>>) -> Result<(), Error> {
+    entries.sort_unstable_by(|a, b| a.partial_cmp(b).expect("no score is NaN"));
+    let mut old = editor.entries();
+    let mut next = old.next().transpose()?;
+    for entry in entries {
+        while next.is_some_and(|next| next.entry < entry) {
+            next = old.next().transpose()?;
+        }
+        match next {
+            Some(next) => editor.insert(next.start, [entry]),
+            None => editor.append([entry]),
+        }
+    }
+    Ok(())
+}
+
+/// Runs a read, and appends its reply.
+pub(crate) fn read(out: &mut BytesMut, operation: Operation) -> Result<(), Error> {
+    if operation.name == "zscan" {
+        return scan(out, operation, 2, |out, Scored { score, member }| {
+            put_bulk(out, member);
+            put_bulk(out, format_float(score));
+        });
+    }
+    let Operation { name, mut args, value, protocol, .. } = operation;
     match name {
-        "zcard" => put_integer(out, sorted_set_entries(value)?.len() as i64),
+        "zcard" => put_integer(out, SortedSet::of(value)?.len() as i64),
         "zcount" => {
             let bounds = Bounds::parse(true, args.required()?, args.required()?)?;
-            put_integer(out, bounds.find(sorted_set_entries(value)?, usize::MAX)?.len() as i64);
+            put_integer(out, bounds.find(SortedSet::of(value)?, usize::MAX)?.len() as i64);
         }
         "zscore" => {
-            let found = sorted_set_entries(value)?.get(args.required()?)?;
-            put_score(out, protocol, found.map(|(_, entry)| entry.score));
+            let found = SortedSet::of(value)?.get(args.required()?)?;
+            put_score(out, protocol, found.map(|slot| slot.entry.score));
         }
         "zmscore" => {
-            let entries = sorted_set_entries(value)?.get_many(args)?;
+            let entries = SortedSet::of(value)?.get_many(args)?;
             put_array(out, entries.len());
-            for entry in entries {
-                put_score(out, protocol, entry.map(|entry| entry.score));
+            for slot in entries {
+                put_score(out, protocol, slot.map(|slot| slot.entry.score));
             }
         }
         "zrank" | "zrevrank" => {
@@ -152,10 +171,10 @@ pub(crate) fn read(
             }
             let member = args.required()?;
             let with_score = args.next().map(|arg| keyword(arg, &["withscore"]).ok_or(Error::SYNTAX)).transpose()?;
-            let set = sorted_set_entries(value)?;
+            let set = SortedSet::of(value)?;
             let len = set.len();
             let rank = |position| if name == "zrevrank" { len - 1 - position } else { position };
-            match (set.get(member)?.map(|(position, entry)| (rank(position), entry.score)), with_score) {
+            match (set.get(member)?.map(|slot| (rank(slot.start.index), slot.entry.score)), with_score) {
                 (None, None) => put_bulk_or_null(out, protocol, None),
                 (None, Some(_)) => put_null_array(out, protocol),
                 (Some((rank, _)), None) => put_integer(out, rank as i64),
@@ -207,7 +226,7 @@ fn range(
     // A negative offset skips all entries, and a negative limit takes all. Ranks have no offset.
     let offset = if order.is_some() { usize::try_from(offset).unwrap_or(usize::MAX) } else { 0 };
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    let set = sorted_set_entries(value)?;
+    let set = SortedSet::of(value)?;
     let found = bounds.find(set.clone(), if is_reversed { usize::MAX } else { offset.saturating_add(limit) })?;
     let offset = offset.min(found.len());
     let count = limit.min(found.len() - offset);
@@ -216,21 +235,20 @@ fn range(
         (true, Bounds::Ranks(_)) => set.len() - found.end,
         (true, Bounds::Scores(_)) => found.end - offset - count,
     };
-    let mut entries: Vec<_> = set.skip(first).take(count).collect::<Result<_, _>>()?;
+    let mut entries = set.slice(first..first + count)?.decode()?;
     if is_reversed {
         entries.reverse();
     }
     if with_scores {
         put_with_scores(out, protocol, &entries, protocol == Protocol::Resp3);
     } else {
-        put_array(out, entries.len());
-        entries.iter().for_each(|entry| put_bulk(out, entry.member));
+        put_bulks(out, entries.iter().map(|entry| entry.member));
     }
     Ok(())
 }
 
 /// Appends members and their scores, as one flat array or as an array of pairs.
-fn put_with_scores(out: &mut BytesMut, protocol: Protocol, entries: &[Entry], as_pairs: bool) {
+fn put_with_scores(out: &mut BytesMut, protocol: Protocol, entries: &[Scored], as_pairs: bool) {
     put_array(out, entries.len() * if as_pairs { 1 } else { 2 });
     for entry in entries {
         if as_pairs {
@@ -264,18 +282,13 @@ impl Bounds {
     }
 
     /// Returns the positions of the entries that are within the bounds. It may leave out all but the first `needed`.
-    fn find<'a>(self, set: Elements<'a, Entry<'a>>, needed: usize) -> Result<Range<usize>, Error> {
+    fn find(self, set: SortedSet, needed: usize) -> Result<Range<usize>, Error> {
         match self {
-            Bounds::Ranks(ranks) => {
-                let len = set.len() as i64;
-                let [first, last] = ranks.map(|rank| if rank < 0 { rank + len } else { rank });
-                let [start, end] = [first, last.saturating_add(1)].map(|position| position.clamp(0, len) as usize);
-                Ok(start..end.max(start))
-            }
+            Bounds::Ranks(ranks) => Ok(rank_range(ranks, set.len())),
             Bounds::Scores([(min, excludes_min), (max, excludes_max)]) => {
                 let (mut below, mut within) = (0, 0);
-                for entry in set {
-                    let score = entry?.score;
+                for slot in set {
+                    let score = slot?.entry.score;
                     if score > max || (excludes_max && score == max) || within == needed {
                         break;
                     } else if score < min || (excludes_min && score == min) {

@@ -1,6 +1,7 @@
 //! The names and arities of the supported commands.
 
 use crate::catalog;
+use crate::collections::{MAX_ARGS, count_from};
 use crate::error::Error;
 use crate::format::Format;
 use crate::parser::Args;
@@ -103,6 +104,39 @@ const COMMANDS: &[(&str, isize, Kind)] = &[
     ("zrangebyscore", -4, Kind::Query(ValueType::SortedSet)),
     ("zrevrangebyscore", -4, Kind::Query(ValueType::SortedSet)),
     ("zscan", -3, Kind::Query(ValueType::SortedSet)),
+    ("lpush", -3, Kind::Rewrite(ValueType::List)),
+    ("rpush", -3, Kind::Rewrite(ValueType::List)),
+    ("lpushx", -3, Kind::Rewrite(ValueType::List)),
+    ("rpushx", -3, Kind::Rewrite(ValueType::List)),
+    ("lpop", -2, Kind::Rewrite(ValueType::List)),
+    ("rpop", -2, Kind::Rewrite(ValueType::List)),
+    ("lmpop", -4, Kind::Rewrite(ValueType::List)),
+    ("lmove", 5, Kind::Rewrite(ValueType::List)),
+    ("rpoplpush", 3, Kind::Rewrite(ValueType::List)),
+    ("lset", 4, Kind::Rewrite(ValueType::List)),
+    ("linsert", 5, Kind::Rewrite(ValueType::List)),
+    ("lrem", 4, Kind::Rewrite(ValueType::List)),
+    ("ltrim", 4, Kind::Rewrite(ValueType::List)),
+    ("llen", 2, Kind::Query(ValueType::List)),
+    ("lindex", 3, Kind::Query(ValueType::List)),
+    ("lrange", 4, Kind::Query(ValueType::List)),
+    ("lpos", -3, Kind::Query(ValueType::List)),
+    ("sort", -2, Kind::Query(ValueType::List)),
+    ("sort_ro", -2, Kind::Query(ValueType::List)),
+    ("sadd", -3, Kind::Rewrite(ValueType::Set)),
+    ("srem", -3, Kind::Rewrite(ValueType::Set)),
+    ("spop", -2, Kind::Rewrite(ValueType::Set)),
+    ("scard", 2, Kind::Query(ValueType::Set)),
+    ("sismember", 3, Kind::Query(ValueType::Set)),
+    ("smismember", -3, Kind::Query(ValueType::Set)),
+    ("smembers", 2, Kind::Query(ValueType::Set)),
+    ("srandmember", -2, Kind::Query(ValueType::Set)),
+    ("sscan", -3, Kind::Query(ValueType::Set)),
+    ("smove", 4, Kind::Query(ValueType::Set)),
+    ("sunion", -2, Kind::Query(ValueType::Set)),
+    ("sinter", -2, Kind::Query(ValueType::Set)),
+    ("sdiff", -2, Kind::Query(ValueType::Set)),
+    ("sintercard", -3, Kind::Query(ValueType::Set)),
     ("hincrbyfloat", 4, Kind::Rewrite(ValueType::Hash)),
     ("hstrlen", 3, Kind::Query(ValueType::Hash)),
     ("incrbyfloat", 3, Kind::Rewrite(ValueType::String)),
@@ -208,6 +242,36 @@ impl CommandId {
     #[inline]
     pub(crate) fn kind(self) -> Kind {
         COMMANDS[self.index()].2
+    }
+
+    /// Consumes the arguments of a query or a rewrite up to its key, and returns that.
+    ///
+    /// # Errors
+    /// If the command names several keys, or has too many arguments.
+    pub(crate) fn take_key<'a>(self, args: &mut Args<'a>) -> Result<&'a [u8], Error> {
+        let name = self.name();
+        let keys = match name {
+            "lmpop" | "sintercard" => count_from(args.required()?, 1, "ERR numkeys should be greater than 0")?,
+            "sunion" | "sinter" | "sdiff" => args.len(),
+            _ => 1,
+        };
+        if name == "lmpop" && keys >= args.len() {
+            return Err(Error::SYNTAX);
+        } else if keys > args.len() {
+            return Err(Error::new("ERR Number of keys can't be greater than number of args"));
+        }
+        let key = args.required()?;
+        if keys > 1 || (matches!(name, "lmove" | "rpoplpush" | "smove") && args.required()? != key) {
+            return Err(Error::unsupported(format!("{} can use only one key", name.to_uppercase())));
+        } else if args.len() > MAX_ARGS {
+            return Err(Error::unsupported(format!("a command can have at most {MAX_ARGS} arguments after its key")));
+        }
+        Ok(key)
+    }
+
+    /// Whether the command is a rewrite whose reply can be as large as the value.
+    pub(crate) fn returns_entries(self) -> bool {
+        self.name().contains("pop") || self.name() == "lmove"
     }
 
     /// Whether the command may change the keys that it names.

@@ -147,7 +147,7 @@ fn ids_match_their_names() {
 fn unsupported_commands_fail_in_one_line() {
     let client = &mut Client::new(1);
     assert_eq!(reply(client, "fcall x 0"), "-UNSUPPORTED sloop lacks the command 'fcall': see docs/redis.md\r\n");
-    assert_eq!(reply(client, "SADD k secret"), "-UNSUPPORTED sloop lacks the command 'SADD': see docs/redis.md\r\n");
+    assert_eq!(reply(client, "PFADD k secret"), "-UNSUPPORTED sloop lacks the command 'PFADD': see docs/redis.md\r\n");
     for (line, name) in [("DELEX k secret", "DELEX"), ("CONFIG SET a b", "CONFIG SET"), ("x\r\n+OK", "x  +OK")] {
         let expected = format!("-ERR unknown command '{name}': sloop supports only the commands in docs/redis.md\r\n");
         assert_eq!(reply(client, line), expected);

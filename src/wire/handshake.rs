@@ -88,11 +88,18 @@ impl Features {
     pub const COPIES: Features = Features(128);
     /// Patches of linearizable keys, and writes on condition that a key has a value.
     pub const HASHES: Features = Features(256);
+    /// Hashes of more than [`MAX_SMALL_ENTRIES`](crate::limits::MAX_SMALL_ENTRIES) fields in the replies to reads.
+    pub const LARGE_HASHES: Features = Features(4_096);
     /// [`ServerError::PatchNotFound`] in reply to a lookup.
     pub const NOT_FOUND: Features = Features(512);
     /// The features with which a client can decode every reply.
-    pub const ALL_REPLIES: Features =
-        Features(Features::FIELDS.0 | Features::KEY_TTL.0 | Features::COPIES.0 | Features::NOT_FOUND.0);
+    pub const ALL_REPLIES: Features = Features(
+        Features::FIELDS.0
+            | Features::KEY_TTL.0
+            | Features::COPIES.0
+            | Features::NOT_FOUND.0
+            | Features::LARGE_HASHES.0,
+    );
     /// All features of a client's connection.
     pub const CLIENT: Features = Features(
         Features::PROGRESS.0
@@ -101,6 +108,7 @@ impl Features {
             | Features::CHANGES.0
             | Features::LOOKUP.0
             | Features::LISTED_VALUES.0
+            | Features::LARGE_HASHES.0
             | Features::COPIES.0
             | Features::HASHES.0
             | Features::NOT_FOUND.0,
@@ -142,6 +150,14 @@ impl Features {
             reply if !self.contains(Features::FIELDS) && reply.has_fields() => ("fields", Features::FIELDS),
             Reply::Read(found) if !self.contains(Features::KEY_TTL) && found.fields_expire_at.is_some() => {
                 ("a TTL for its fields", Features::KEY_TTL)
+            }
+            // Without either feature, a client takes any hash for plain bytes.
+            reply
+                if self.contains(Features::HASHES)
+                    && !self.contains(Features::LARGE_HASHES)
+                    && reply.has_large_hash() =>
+            {
+                ("more than 1,024 fields", Features::LARGE_HASHES)
             }
             _ if self.contains(Features::COPIES) => return None,
             Reply::Read(found) if !found.count_steps.is_empty() => {
@@ -450,6 +466,24 @@ mod tests {
         });
         assert_eq!(Features::CLIENT.replace_unreadable(&with_steps), None);
         assert_eq!(Features::FIELDS.replace_unreadable(&with_steps), Some(plain));
+    }
+
+    #[test]
+    fn large_hash_is_refused_if_the_client_would_show_no_fields() {
+        let (key, old) = (Key::new("=k").unwrap(), Features(Features::CLIENT.0 & !Features::LARGE_HASHES.0));
+        for fields in [1_024, 1_025] {
+            let Ok(Reply::Read(mut found)) = read(None, None) else { unreachable!() };
+            found.context = crate::message::revision_context(&key, 1);
+            found.siblings[0].value =
+                crate::message::collection::encode(vec![[&b"f"[..]; 2]; fields]).unwrap().unwrap();
+            let page = Page { reads: vec![(key.clone(), found.clone())], ..Page::default() };
+            for reply in [Reply::Read(found.clone()), Reply::Keys(page), Reply::Group(vec![Ok(Reply::Read(found))])] {
+                let response = ClientResponse::Single(Ok(reply));
+                assert_eq!(old.replace_unreadable(&response).is_some(), fields > 1_024);
+                assert_eq!(Features::CLIENT.replace_unreadable(&response), None);
+                assert_eq!(Features::default().replace_unreadable(&response), None);
+            }
+        }
     }
 
     #[test]

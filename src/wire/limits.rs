@@ -33,8 +33,11 @@ pub const MAX_FIELDS: usize = 1_000;
 /// Maximum total size of the names and values of those fields, in bytes. A count takes 8 bytes.
 pub const MAX_FIELDS_BYTES: usize = 1024 * 1024;
 
-/// Maximum number of fields of a linearizable key, and in a patch of one. Each write copies them all.
+/// Maximum number of fields in a patch of a linearizable key. The key can have as many as fit into a value.
 pub const MAX_HASH_FIELDS: usize = 1_024;
+
+/// Maximum number of entries in a hash or sorted set that nodes and clients of sloop 0.5.0 can read.
+pub const MAX_SMALL_ENTRIES: usize = 1_024;
 
 /// Maximum number of removed sums that a key may remember when it gets a new counter. A counter has a sum for each node
 /// that has added to it, so this leaves room for removing all counters of a key several times while a node is down.

@@ -108,12 +108,18 @@ impl Get {
                 result.output.line(&field_line(name, value));
             }
         } else if let Some(latest) = entry.latest() {
-            if let Contents::SortedSet(members) = Contents::decode(entry.key(), &latest.value) {
-                for (member, score) in members {
-                    result.output.line(&field_line(member, score.as_bytes()));
+            match Contents::decode(entry.key(), &latest.value) {
+                Contents::SortedSet(members) => {
+                    for (member, score) in members {
+                        result.output.line(&field_line(member, score.as_bytes()));
+                    }
                 }
-            } else {
-                result.output.bytes(latest.value.as_bytes());
+                Contents::List(entries) | Contents::Set(entries) => {
+                    for bytes in entries {
+                        result.output.line(&escape(bytes));
+                    }
+                }
+                _ => result.output.bytes(latest.value.as_bytes()),
             }
         } else {
             let mut counters = Vec::new();

@@ -25,6 +25,9 @@ use super::{ApiError, Result, kv, patch, request, response};
 const PATH: &str = "/admin/contents";
 const FORM: &str = r#"{"context": "..", "from": ["DOT"], "valueBase64": ".."}"#;
 
+/// Maximum number of entries of a collection that the dashboard gets. A value can have millions.
+pub(super) const MAX_SHOWN_ENTRIES: usize = 1_024;
+
 /// The result of a read with the default quorum.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -39,10 +42,13 @@ pub(super) struct KeyContents<'a> {
     revision: Option<String>,
     /// The values of puts, latest first. Several are siblings.
     values: Vec<ShownValue<'a>>,
-    /// The fields and counters, or the elements of a Redis hash or sorted set.
+    /// The fields and counters, or the first 1,024 entries of a Redis collection. An element of a list has an empty
+    /// name, and a member of a set has an empty value.
     fields: Vec<ShownField<'a>>,
-    /// `hash` or `sorted set` if `fields` has the elements of one, and otherwise null.
+    /// `hash`, `sorted set`, `list` or `set` if `fields` has the entries of one, and otherwise null.
     redis_type: Option<&'static str>,
+    /// The number of all entries of that collection, or null.
+    length: Option<usize>,
     /// Why a PUT is not possible, or null if it is.
     read_only: Option<&'static str>,
 }
@@ -66,7 +72,7 @@ struct ShownValue<'a> {
     #[serde(serialize_with = "serialize_base64")]
     #[cfg_attr(test, schemars(with = "Base64<'static>"))]
     value_base64: Cow<'a, [u8]>,
-    /// When the write was first sent, in milliseconds since the Unix epoch. The elements of a Redis hash or sorted set
+    /// When the write was first sent, in milliseconds since the Unix epoch. The entries of a Redis collection
     /// all have the last write of their key.
     lww_millis: u64,
     /// Expiry time in milliseconds since the Unix epoch, or null if the value never expires.
@@ -153,7 +159,7 @@ fn read_only(key: &Key, result: &ReadResult) -> Option<&'static str> {
     if result.has_fields() {
         return Some("the key has fields, which a put would delete: change them with `sloop patch`");
     }
-    let is_string = |sibling: &Sibling| matches!(Contents::decode(key, &sibling.value), Contents::String(_));
+    let is_string = |sibling: &Sibling| matches!(Contents::decode_start(key, &sibling.value, 0).0, Contents::String(_));
     (!result.siblings.iter().all(is_string)).then_some("the value is not a Redis string: change it with a Redis client")
 }
 
@@ -167,6 +173,7 @@ impl<'a> KeyContents<'a> {
             values: Vec::new(),
             fields: Vec::new(),
             redis_type: None,
+            length: None,
             read_only: read_only(key, result),
         };
         let mut siblings: Vec<&Sibling> = result.siblings.iter().collect();
@@ -185,22 +192,16 @@ impl<'a> KeyContents<'a> {
     }
 
     fn add_value(&mut self, key: &Key, sibling: &'a Sibling) {
-        let element = |name, value| ShownField { name_base64: Base64(name), is_counter: false, values: vec![value] };
-        match Contents::decode(key, &sibling.value) {
-            Contents::String(text) => self.values.push(ShownValue::of(sibling, text)),
-            Contents::Unknown => self.values.push(ShownValue::of(sibling, sibling.value.as_bytes())),
-            Contents::Hash(hash) => {
-                self.redis_type = Some("hash");
-                for [name, value] in hash {
-                    self.fields.push(element(name, ShownValue::of(sibling, value)));
-                }
-            }
-            Contents::SortedSet(set) => {
-                self.redis_type = Some("sorted set");
-                for (member, score) in set {
-                    self.fields.push(element(member, ShownValue::of(sibling, score.into_bytes())));
-                }
-            }
+        let (contents, length) = Contents::decode_start(key, &sibling.value, MAX_SHOWN_ENTRIES);
+        let text = if let Contents::String(text) = contents { text } else { sibling.value.as_bytes() };
+        let Some((redis_type, rows)) = contents.into_rows() else {
+            return self.values.push(ShownValue::of(sibling, text));
+        };
+        self.redis_type = Some(redis_type);
+        self.length = Some(length);
+        for (name, value) in rows {
+            let values = vec![ShownValue::of(sibling, value)];
+            self.fields.push(ShownField { name_base64: Base64(name), is_counter: false, values });
         }
     }
 }

@@ -1,20 +1,23 @@
 //! Previews of stored values whose bytes are not what a Redis client sees.
 
+use std::borrow::Cow;
+
 use base64::Engine as _;
 use serde::{Deserialize, Serialize};
 use sloop_resp::Contents;
 use sloop_wire::types::{Key, Value};
 
 use super::BASE64;
+use super::contents::MAX_SHOWN_ENTRIES;
 
 /// The start of a value, as Redis clients see it.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct DecodedValue {
-    /// `hash`, `sorted set`, or `string` for a string that is stored with a prefix.
+    /// `hash`, `sorted set`, `list`, `set`, or `string` for a string that is stored with a prefix.
     redis_type: String,
-    /// Number of fields or members. A string is one element without a name.
+    /// Number of entries. A string is one element without a name.
     length: usize,
     /// The first elements, with as many bytes as the preview of a value.
     elements: Vec<DecodedElement>,
@@ -34,18 +37,15 @@ struct DecodedElement {
 impl DecodedValue {
     /// Decodes at most `max_bytes` of names and values. Returns `None` if the value is shown as it is stored.
     pub(super) fn of(key: &Key, value: &Value, max_bytes: usize) -> Option<DecodedValue> {
-        let contents = Contents::decode(key, value);
-        let (redis_type, all): (&str, Vec<[&[u8]; 2]>) = match &contents {
-            Contents::String(text) if text.len() < value.len() => ("string", vec![[&[], text]]),
-            Contents::String(_) | Contents::Unknown => return None,
-            Contents::Hash(hash) => ("hash", hash.clone()),
-            Contents::SortedSet(set) => {
-                ("sorted set", set.iter().map(|(member, score)| [*member, score.as_bytes()]).collect())
+        let (redis_type, length, rows) = match Contents::decode_start(key, value, MAX_SHOWN_ENTRIES) {
+            (Contents::String(text), _) if text.len() < value.len() => {
+                ("string", 1, vec![(&b""[..], Cow::Borrowed(text))])
             }
+            (contents, length) => contents.into_rows().map(|(redis_type, rows)| (redis_type, length, rows))?,
         };
         let mut elements = Vec::new();
         let mut left = max_bytes;
-        for [name, value] in &all {
+        for (name, value) in rows {
             let Some(room) = left.checked_sub(name.len()) else { break };
             let start = &value[..value.len().min(room)];
             left = room - start.len();
@@ -55,6 +55,6 @@ impl DecodedValue {
                 value_bytes: value.len(),
             });
         }
-        Some(DecodedValue { redis_type: redis_type.to_owned(), length: all.len(), elements })
+        Some(DecodedValue { redis_type: redis_type.to_owned(), length, elements })
     }
 }

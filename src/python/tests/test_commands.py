@@ -385,6 +385,12 @@ def test_bytes_cannot_pass_for_fields(client, key):
         assert (client.get(name).value, client.get(name).fields) == (allowed, {})
 
 
+def test_hash_can_have_more_fields_than_a_patch(client, key):
+    for start in (0, 1000):
+        client.patch(f"={key}", set={str(i): "v" for i in range(start, start + 1000)})
+    assert list(client.get(f"={key}").fields) == [b"%d" % i for i in range(2000)]
+
+
 def test_patch_of_a_name_that_a_put_has_stored_twice_is_visible(client, monkeypatch):
     monkeypatch.setattr("sloop._commands.MARKER", b"\0")
     client.put("=twice", b"\xffsloop*4\r\n$1\r\na\r\n$1\r\n1\r\n$1\r\na\r\n$1\r\n2\r\n")

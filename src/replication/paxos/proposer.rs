@@ -497,6 +497,7 @@ impl ActiveKey {
             if is_time_confirmed { uncertainty } else { uncertainty.widened_to(round.time_upper_bound, now) };
         batch.steady_for = cx.state.now.instant.since(cx.state.view.clock.steady_since);
         batch.interpreter = cx.shared.interpreter;
+        batch.version = cx.state.view.version;
         batch.is_disk_full = cx.state.throttle.is_disk_full || cx.router.lacks_acceptors(cx.state, partition);
         let mut waiters = self.waiters.clone();
         round.replies = apply(cx, &mut batch, &mut waiters, &round.requests);

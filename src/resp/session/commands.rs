@@ -164,7 +164,10 @@ impl Session {
             Command::Reply(reply) => self.reply(cx, out, &reply),
             Command::Key(get, format) if format.is_summary() => self.read_part(get, Target::Reply(format), args),
             Command::Key(request, format) => self.push_grouped(request, Target::Reply(format)),
-            Command::Query(get, query) => self.read_part(get, Target::Query(Box::new(query)), args),
+            Command::Query(get, query) => {
+                let query = Box::new(query.with_random(&mut self.random));
+                self.read_part(get, Target::Query(query), args);
+            }
             Command::MultiKey(requests, gather) => self.start_keys(cx, requests, gather)?,
             Command::Rename(source, target) => self.rename(cx, source, target)?,
             Command::Scan { cursor, count, pattern, value_type } => {

@@ -45,6 +45,7 @@ pub use self::steps::{Attempt, MAX_HELD_BYTES, MAX_STEPS};
 use self::steps::{MAX_THROTTLED_HELD_BYTES, Steps};
 use crate::client::Client;
 use crate::parser::Parser;
+use crate::random::Random;
 use crate::strings::Requests;
 use crate::table::CommandId;
 
@@ -69,6 +70,7 @@ pub enum Next {
 #[derive(Debug)]
 pub struct Session {
     client: Client,
+    random: Random,
     wrong_passwords: u8,
     parser: Parser,
     /// A lower bound on the size of the incomplete command.
@@ -99,10 +101,12 @@ struct Exec {
 }
 
 impl Session {
-    /// Creates the session of a client that has authenticated. `id` is what CLIENT ID reports.
-    pub fn new(id: u64) -> Session {
+    /// Creates the session of a client that has authenticated. `id` is what CLIENT ID reports, and `seed` determines
+    /// the choices of SRANDMEMBER.
+    pub fn new(id: u64, seed: u64) -> Session {
         Session {
             client: Client::new(id),
+            random: Random::new(seed),
             wrong_passwords: 0,
             parser: Parser::default(),
             partial_bytes: None,

@@ -10,7 +10,7 @@ use super::{Attempt, Context, MAX_HELD_BYTES, Next, Session};
 use crate::reply::put_bulks;
 
 fn session() -> Session {
-    Session::new(1)
+    Session::new(1, 0)
 }
 
 /// Completes the only request that can start, and returns it with the replies.

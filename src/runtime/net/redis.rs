@@ -60,7 +60,7 @@ impl Redis {
     pub(super) fn new(id: u64, peer: SocketAddr, token: TokenHash) -> Redis {
         CLIENTS.fetch_add(1, Relaxed);
         CONNECTIONS.fetch_add(1, Relaxed);
-        let session = Session::new(id).into();
+        let session = Session::new(id, crate::entropy::random_u64()).into();
         Redis { session, peer, token: token.into(), authenticator: RefCell::default(), commands: Cell::default() }
     }
 

@@ -10,11 +10,12 @@ use sloop_wire::message::{ApplyRequest, Interpreter, Program};
 use sloop_wire::types::{Value, WallTime};
 
 use crate::clock::thread_cpu_time;
+use crate::entropy::random_u64;
 
 const CLOCKS: Clocks = Clocks { monotonic_time, cpu_time: thread_cpu_time };
 
 thread_local! {
-    static RUNNER: RefCell<ProgramRunner> = RefCell::new(ProgramRunner::new(CLOCKS));
+    static RUNNER: RefCell<ProgramRunner> = RefCell::new(ProgramRunner::new(CLOCKS, random_u64()));
 }
 
 fn monotonic_time() -> Duration {

@@ -43,7 +43,7 @@ const CLOCKS: Clocks = Clocks { monotonic_time: || Duration::ZERO, cpu_time: || 
 
 thread_local! {
     /// No state survives a program, so all nodes and runs can share one Lua VM.
-    static RUNNER: RefCell<ProgramRunner> = RefCell::new(ProgramRunner::new(CLOCKS));
+    static RUNNER: RefCell<ProgramRunner> = RefCell::new(ProgramRunner::new(CLOCKS, 0));
 }
 
 /// The interpreter of real nodes, without their accounting of CPU time.

@@ -1,7 +1,7 @@
 //! Edits: writes whose result depends on the current value of a linearizable key.
 
 use super::{HashPatch, Program, QuorumReport, RequestOptions, WriteMode, write_digest};
-use crate::limits::{MAX_HASH_FIELDS, MAX_VALUE_BYTES};
+use crate::limits::{MAX_SMALL_ENTRIES, MAX_VALUE_BYTES};
 use crate::types::{Key, OperationId, Value, WallTime};
 
 /// Atomically change a linearizable key according to its current value.
@@ -133,8 +133,12 @@ pub enum EditError {
     /// [`parse_integer`] rejects a field that a patch adds to.
     #[error("the patch adds to a field that is not a decimal 64-bit integer: set or remove that field first")]
     FieldNotAnInteger = 3,
-    /// A patch would leave more than [`MAX_HASH_FIELDS`] fields.
-    #[error("the key would have more than {MAX_HASH_FIELDS} fields: remove some, or use more keys")]
+    /// A write would leave more than [`MAX_SMALL_ENTRIES`] fields or members, or a Redis list or set, although the
+    /// cluster's upgrade has not been finalized.
+    #[error(
+        "lists, sets and keys with more than {MAX_SMALL_ENTRIES} fields or members need cluster version 6: upgrade \
+         all nodes, and run `sloop cluster finalize-upgrade`"
+    )]
     TooManyFields = 4,
     /// A patch would leave a value of more than [`MAX_VALUE_BYTES`].
     #[error("the fields would take more than {MAX_VALUE_BYTES} bytes: put large values under keys of their own")]

@@ -1,8 +1,8 @@
 //! Patches of a linearizable key, whose fields are a [`hash`].
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::collection::{Editor, Field};
 use super::hash::{self, Hash};
 use super::patch::{check_distinct, check_ttl_change, digest_changes};
 use super::{
@@ -30,26 +30,24 @@ impl HashPatch {
     /// # Errors
     /// [`EditError`] if the value is not a hash, an add fails, or the hash would exceed a limit.
     pub fn apply(&self, value: Option<&Value>) -> Result<Option<Value>, EditError> {
-        let mut fields = hash::decode(value)?;
+        let mut editor = Editor::<Field>::new(value)?;
         let adds = self.changes.iter().filter(|(_, change)| matches!(change, FieldChange::Add(_)));
-        let mut numbers: BTreeMap<&[u8], Option<&[u8]>> = adds.map(|(name, _)| (&**name, None)).collect();
-        for &[name, value] in &fields {
-            if let Some(number @ None) = numbers.get_mut(name) {
-                *number = Some(value);
-            }
-        }
+        let mut numbers = editor.entries().get_many(adds.map(|(name, _)| &**name))?.into_iter();
         let (mut values, mut removed) = (Vec::new(), Vec::new());
         for (name, change) in &self.changes {
             let name = &**name;
             match change {
                 FieldChange::Set(value) => values.push((name, value.bytes().clone())),
-                FieldChange::Add(amount) => values.push((name, hash::add(numbers[name], *amount)?.to_string().into())),
+                FieldChange::Add(amount) => {
+                    let number = numbers.next().flatten().map(|slot| slot.entry[1]);
+                    values.push((name, hash::add(number, *amount)?.to_string().into()));
+                }
                 FieldChange::Remove => removed.push(name),
             }
         }
-        hash::remove(&mut fields, removed.into_iter());
-        hash::set(&mut fields, &Vec::from_iter(values.iter().map(|(name, value)| [*name, &value[..]])));
-        if fields.is_empty() { Ok(None) } else { hash::encode(&fields).map(Some) }
+        editor.remove_named(removed.into_iter())?;
+        editor.set(&Vec::from_iter(values.iter().map(|(name, value)| [*name, &value[..]])))?;
+        Ok(editor.finish()?)
     }
 
     /// Returns the total size of the names, values and amounts in bytes.
@@ -138,11 +136,12 @@ mod tests {
     }
 
     #[test]
-    fn limit_applies_to_the_result() {
-        let full = patch((0..MAX_HASH_FIELDS).map(|i| (i.to_string(), set("v")))).apply(None).unwrap();
-        assert_eq!(patch([("new", set("v"))]).apply(full.as_ref()), Err(EditError::TooManyFields));
-        let swapped = patch([("new", set("v")), ("0", FieldChange::Remove)]).apply(full.as_ref()).unwrap();
-        assert_eq!(hash::decode(swapped.as_ref()).unwrap().len(), MAX_HASH_FIELDS);
+    fn hash_can_outgrow_a_patch() {
+        let full = patch((0..MAX_HASH_FIELDS).map(|i| (i.to_string(), set("1")))).apply(None).unwrap();
+        let changes = [("a", set("v")), ("0", FieldChange::Remove), ("b", FieldChange::Add(2))];
+        let grown = patch(changes).apply(full.as_ref()).unwrap();
+        let fields = hash::decode(grown.as_ref()).unwrap();
+        assert_eq!((fields.len(), fields[0], fields[1_024]), (1_025, [&b"1"[..], b"1"], [&b"b"[..], b"2"]));
     }
 
     #[test]

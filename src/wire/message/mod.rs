@@ -1,6 +1,7 @@
 //! Client requests and their responses. [`request`](crate::request) and [`response`](crate::response) encode them.
 
 mod changes;
+pub mod collection;
 mod copy;
 mod edit;
 mod error;

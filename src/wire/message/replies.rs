@@ -244,6 +244,19 @@ impl Sibling {
 }
 
 impl Reply {
+    pub(crate) fn has_large_hash(&self) -> bool {
+        let is_large = |found: &ReadResult| {
+            found.revision() > 0
+                && found.siblings.iter().any(|sibling| super::collection::is_large_hash(&sibling.value))
+        };
+        match self {
+            Reply::Read(found) => is_large(found),
+            Reply::Keys(page) => page.reads.iter().any(|(_, found)| is_large(found)),
+            Reply::Group(outcomes) => outcomes.iter().flatten().any(Reply::has_large_hash),
+            _ => false,
+        }
+    }
+
     pub(crate) fn has_fields(&self) -> bool {
         match self {
             Reply::Read(found) => found.has_fields(),

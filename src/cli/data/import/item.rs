@@ -147,16 +147,19 @@ pub(super) fn check_limit(count: usize, max: usize, unit: impl Display) -> Resul
     if count > max { Err(format!("it has {count} {unit}, but the limit is {max}")) } else { Ok(()) }
 }
 
-/// Returns whether two values of a key are equal, apart from the order of a hash, which Redis does not preserve.
+/// Returns whether two values of a key are equal, apart from the order of a hash or set, which Redis may change.
 pub(super) fn have_same_contents(key: &Key, left: &Value, right: &Value) -> bool {
     if left == right {
         return true;
     }
-    let (Contents::Hash(mut left), Contents::Hash(mut right)) =
-        (Contents::decode(key, left), Contents::decode(key, right))
-    else {
-        return false;
-    };
+    match (Contents::decode(key, left), Contents::decode(key, right)) {
+        (Contents::Hash(left), Contents::Hash(right)) => are_permutations(left, right),
+        (Contents::Set(left), Contents::Set(right)) => are_permutations(left, right),
+        _ => false,
+    }
+}
+
+fn are_permutations<T: Ord>(mut left: Vec<T>, mut right: Vec<T>) -> bool {
     left.sort_unstable();
     right.sort_unstable();
     left == right

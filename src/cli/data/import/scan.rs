@@ -30,20 +30,22 @@ const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// A batch gets this fraction of the server's free memory, because a reply can be several times as large as its key.
 const FREE_MEMORY_DIVISOR: u64 = 8;
 
-/// A key that takes less memory than this in the source is within all limits. One element takes at least 4 bytes.
+/// A key that takes less memory than this in the source is within all limits.
 const SMALL_BYTES: usize = 4_096;
 
-/// A key that takes more memory than this in the source is too large, whatever the overhead of its allocator.
+/// A collection that takes more memory than this in the source, apart from [`ENTRY_OVERHEAD_BYTES`] for each entry, is
+/// too large, whatever the overhead of its allocator.
 const HUGE_BYTES: usize = 4 * MAX_VALUE_BYTES;
+const ENTRY_OVERHEAD_BYTES: usize = 128;
+
+/// No value has room for more entries. Those of a list take at least 2 bytes, and distinct members take more.
+const MAX_ENTRIES: usize = MAX_VALUE_BYTES / 2;
 
 /// The assumed size of an element, if the server does not report memory usage.
 const ELEMENT_BYTES: usize = 1_024;
 
 /// How often a key is read whose type or expiry changes each time.
 const MAX_ATTEMPTS: usize = 10;
-
-const TYPES: [(&str, ValueType); 3] =
-    [("string", ValueType::String), ("hash", ValueType::Hash), ("zset", ValueType::SortedSet)];
 
 /// A key of a supported type.
 struct Found {
@@ -142,8 +144,7 @@ impl<'a> Scan<'a> {
     }
 
     fn reject_found(&mut self, found: &Found, reason: String) {
-        let kind = TYPES.iter().find(|(_, kind)| *kind == found.kind).map_or("", |(name, _)| name);
-        self.reject(&found.name, kind, reason);
+        self.reject(&found.name, found.kind.name(), reason);
     }
 
     /// Takes the unknown keys, and returns those that have a supported type and name.
@@ -152,7 +153,7 @@ impl<'a> Scan<'a> {
         let mut pipeline = Pipeline::default();
         for name in &names {
             pipeline.push(&[b"TYPE", name]);
-            // With this many samples, the result is exact for every key that has few enough elements.
+            // For a collection with more entries than samples, the result is an estimate.
             pipeline.push(&[b"MEMORY", b"USAGE", name, b"SAMPLES", b"1024"]);
             if self.pass == Pass::Check {
                 pipeline.push(&[b"PTTL", name]);
@@ -170,8 +171,10 @@ impl<'a> Scan<'a> {
                 self.items.push(Item::Skipped(Skip::Vanished));
                 continue;
             }
-            let kind = TYPES.iter().find(|(known, _)| *known == type_name).map(|(_, kind)| *kind).ok_or_else(|| {
-                format!("it is of the type {type_name}, but sloop has only strings, hashes and sorted sets")
+            let kind = ValueType::named(type_name.as_bytes()).ok_or_else(|| {
+                format!(
+                    "it is of the type {type_name}, but sloop has only strings, hashes, lists, sets and sorted sets"
+                )
             });
             let checked = kind.and_then(|kind| {
                 let database = self.target.ok_or("sloop has only the databases 0 to 15: use --map-db")?;
@@ -202,6 +205,8 @@ impl<'a> Scan<'a> {
                 ValueType::String => [&b"STRLEN"[..], name],
                 ValueType::Hash => [b"HLEN", &name[..]],
                 ValueType::SortedSet => [b"ZCARD", &name[..]],
+                ValueType::List => [b"LLEN", &name[..]],
+                ValueType::Set => [b"SCARD", &name[..]],
             });
         }
         let mut replies = self.session.run(&pipeline)?;
@@ -210,14 +215,10 @@ impl<'a> Scan<'a> {
             let (bytes, checked) = if found.kind == ValueType::String {
                 (len, check_limit(len, MAX_VALUE_BYTES, "bytes"))
             } else {
-                let checked = found.kind.check_len(len).map_err(|error| reason(&error));
-                (found.bytes.unwrap_or(len.saturating_mul(ELEMENT_BYTES)), checked)
+                (found.bytes.unwrap_or(len.saturating_mul(ELEMENT_BYTES)), check_collection(len, found.bytes))
             };
             match checked {
                 Err(reason) => self.reject_found(&found, reason),
-                Ok(()) if bytes > HUGE_BYTES => {
-                    self.reject_found(&found, format!("it takes {bytes} bytes, but the limit is {MAX_VALUE_BYTES}"));
-                }
                 Ok(()) if self.pass == Pass::Check && found.kind == ValueType::String && len < MAX_VALUE_BYTES / 2 => {
                     self.items.push(Item::Key(found.key, vec![], found.expiry));
                 }
@@ -257,6 +258,8 @@ impl<'a> Scan<'a> {
                 ValueType::String => pipeline.push(&[b"GET", name]),
                 ValueType::Hash => pipeline.push(&[b"HGETALL", name]),
                 ValueType::SortedSet => pipeline.push(&[b"ZRANGE", name, b"0", b"-1", b"WITHSCORES"]),
+                ValueType::List => pipeline.push(&[b"LRANGE", name, b"0", b"-1"]),
+                ValueType::Set => pipeline.push(&[b"SMEMBERS", name]),
             }
             pipeline.push(&[read_expiry, name]);
             if !self.session.has_expire_time {
@@ -321,12 +324,23 @@ impl<'a> Scan<'a> {
     }
 }
 
+/// Rejects a collection that cannot fit into a value, given the memory that it takes in the source.
+fn check_collection(len: usize, bytes: Option<usize>) -> Result<(), String> {
+    check_limit(len, MAX_ENTRIES, "entries")?;
+    match bytes {
+        Some(bytes) if bytes > HUGE_BYTES + len * ENTRY_OVERHEAD_BYTES => {
+            Err(format!("it takes {bytes} bytes, but the limit is {MAX_VALUE_BYTES}"))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Converts the reply to `PTTL` or `PEXPIRETIME`, which is -1 without an expiry, and -2 without a key.
 fn expiry(start: WallTime, millis: i64) -> Expiry {
     if millis < 0 { Expiry::Never } else { Expiry::at(start.offset_by(millis)) }
 }
 
-/// A string, or the names and values of a hash, or the members and scores of a sorted set.
+/// A string, the names and values of a hash, the members and scores of a sorted set, or the entries of a list or set.
 type Parts = Vec<Vec<u8>>;
 
 fn values(kind: ValueType, parts: &Parts, expires_at: Option<WallTime>) -> Result<Vec<SavedValue>, String> {
@@ -337,6 +351,8 @@ fn values(kind: ValueType, parts: &Parts, expires_at: Option<WallTime>) -> Resul
         ValueType::SortedSet => Contents::SortedSet(
             pairs.map(|[member, score]| (&member[..], String::from_utf8_lossy(score).into())).collect(),
         ),
+        ValueType::List => Contents::List(parts.iter().map(Vec::as_slice).collect()),
+        ValueType::Set => Contents::Set(parts.iter().map(Vec::as_slice).collect()),
     };
     redis_values(&contents, expires_at)
 }

@@ -120,7 +120,7 @@ fn pipelined_commands_behave_as_if_sequential() {
         ("SELECT 3", "OK"),
         ("GET a", "nil"),
         ("SET a other", "OK"),
-        ("SADD s v", "-UNSUPPORTED .."),
+        ("XADD s * f v", "-UNSUPPORTED .."),
         ("FCALL x 0", "-UNSUPPORTED .."),
         ("GET b", "nil"),
         ("HELLO 3", "[server sloop version 7.2.0 proto :3 .."),
@@ -131,8 +131,8 @@ fn pipelined_commands_behave_as_if_sequential() {
     assert!(client.is_closed());
     assert_eq!([node.values("=db0/a"), node.values("=db3/a")], [["42"], ["other"]]);
     assert_eq!(node.metric("sloop_redis_rejected_total"), 2.0);
-    assert_eq!(node.metrics().sum_where("sloop_redis_rejected_total", "command=\"sadd\""), 1.0);
-    node.wait_for_log("lacks the command 'SADD'");
+    assert_eq!(node.metrics().sum_where("sloop_redis_rejected_total", "command=\"xadd\""), 1.0);
+    node.wait_for_log("lacks the command 'XADD'");
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn multi_runs_queued_commands_only_on_exec() {
         ("DISCARD", "OK"),
         ("MULTI", "OK"),
         ("DEL a", "QUEUED"),
-        ("SADD a b", "-UNSUPPORTED .."),
+        ("XADD a * f v", "-UNSUPPORTED .."),
         ("EXEC", "-EXECABORT .."),
         ("MULTI", "OK"),
         ("EXEC", "[]"),

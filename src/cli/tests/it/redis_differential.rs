@@ -72,7 +72,11 @@ const AMOUNTS: [&str; 10] = ["1", "-3", "0.5", "-.125", "2.5E2", "+1e9", "-0", "
 const GLOBS: [&str; 10] = ["*", "a*", "?", "*b*", "[a-c]", "[^a]*", "k\\*", "{t}*", "*?c", "\\[k]"];
 
 /// None of these fails after it has written, because only sloop would undo that write.
-const SCRIPTS: [&str; 13] = [
+const SCRIPTS: [&str; 15] = [
+    "return {redis.call('lpush', KEYS[1], ARGV[1], 1.5), redis.call('ltrim', KEYS[1], 0, 4), \
+     redis.call('lindex', KEYS[1], 9), redis.call('rpop', KEYS[1], 1), redis.call('lpos', KEYS[1], ARGV[2])}",
+    "return {redis.pcall('sadd', KEYS[1], ARGV[1]), redis.pcall('smismember', KEYS[1], ARGV[1], 'a'), \
+     redis.pcall('lpop', KEYS[1], 2)}",
     "redis.call('zremrangebyscore', KEYS[1], '-inf', 0) \
      return redis.call('zcard', KEYS[1]) < 3 and redis.call('zadd', KEYS[1], 5 / 2, ARGV[1])",
     "return {redis.call('zrange', KEYS[1], 0, -1), redis.call('zscore', KEYS[1], 'none'), \
@@ -176,6 +180,43 @@ const TEMPLATES: &[&str] = &[
     "ZRANGEBYSCORE zset bound bound range-option",
     "ZREVRANGEBYSCORE zset inf bound range-option",
     "ZSCAN zset 0 MATCH field",
+    "LPUSH list field",
+    "LPUSH list field number field",
+    "RPUSH list number",
+    "RPUSH list field field field",
+    "LPUSHX list field field",
+    "RPUSHX list field",
+    "LPOP list",
+    "RPOP list",
+    "LPOP list rank",
+    "RPOP list rank",
+    "LMPOP 1 list end",
+    "LMPOP 1 list end COUNT rank",
+    "LMOVE list same end end",
+    "RPOPLPUSH list same",
+    "LSET list rank field",
+    "LINSERT list side field number",
+    "LREM list rank field",
+    "LTRIM list rank rank",
+    "LTRIM list 1 -2",
+    "LLEN list",
+    "LINDEX list rank",
+    "LRANGE list 0 -1",
+    "LRANGE list rank rank",
+    "LPOS list field",
+    "LPOS list field lpos-option lpos-option",
+    "SORT l sort-option",
+    "SORT_RO s sort-option sort-option",
+    "SADD set field",
+    "SADD set number number field",
+    "SREM set field number",
+    "SCARD set",
+    "SISMEMBER set field",
+    "SMISMEMBER set field number field",
+    "SMEMBERS set",
+    "SSCAN set 0 COUNT 9999 MATCH glob",
+    "SMOVE set same field",
+    "SINTERCARD 1 set LIMIT rank",
     "EVAL script 1 key value number",
     "EVAL script 1 key value number",
     "EVAL script 1 key value number",
@@ -191,6 +232,20 @@ const TEMPLATES: &[&str] = &[
     "EXEC",
     "EXEC",
     "DISCARD",
+];
+
+/// The commands that would have a random reply, or a second key, with an argument more or less. The set `one` has at
+/// most one member.
+const EXACT_TEMPLATES: &[&str] = &[
+    "SPOP set all-or-none",
+    "SRANDMEMBER set all-or-none",
+    "SADD one x",
+    "SPOP one",
+    "SRANDMEMBER one",
+    "SRANDMEMBER one -3",
+    "SUNION set",
+    "SINTER set",
+    "SDIFF set",
 ];
 
 /// The commands between WATCH and MULTI. None computes the value that its key already has, which only Redis would count
@@ -210,6 +265,10 @@ const WHILE_WATCHING: &[&str] = &[
     "HDEL key field",
     "ZADD key score field",
     "ZREM key field",
+    "RPUSH key field",
+    "LPOP key",
+    "SADD key field",
+    "SREM key field",
     "WATCH key",
     "UNWATCH",
     "EXEC",
@@ -261,7 +320,18 @@ impl Generator {
                 "set-option" => &["NX", "XX", "GET", "GET", "KEEPTTL", "getex-option", "getex-option"],
                 "getex-option" => &["EX ex", "PX px", "EXAT exat", "PXAT pxat", "PERSIST"],
                 "condition" => &["NX", "XX", "GT", "LT"],
-                "zset" if self.only_key.is_some() => &["key"],
+                "zset" | "list" | "set" if self.only_key.is_some() => &["key"],
+                "list" => &["l", "l", "l", "key"],
+                "set" => &["s", "s", "s", "key"],
+                "end" => &["LEFT", "LEFT", "RIGHT", "RIGHT", "UP"],
+                "side" => &["BEFORE", "BEFORE", "AFTER", "AFTER", "LEFT"],
+                "lpos-option" => &["RANK rank", "COUNT rank", "MAXLEN rank"],
+                "sort-option" => &["ASC", "DESC", "LIMIT rank rank"],
+                "all-or-none" => &["9999", "0", "0", "x"],
+                "same" => {
+                    args.push(args[1].clone());
+                    continue;
+                }
                 "zset" => &["z", "z", "z", "key"],
                 "zadd-option" => &["NX", "XX", "GT", "LT", "CH", "INCR"],
                 "range-option" => &["WITHSCORES", "WITHSCORES", "REV", "LIMIT rank rank", "LIMIT 1 2"],
@@ -282,6 +352,7 @@ impl Generator {
         match word {
             "key" => self.only_key.unwrap_or_else(|| self.pick(&KEYS)).to_owned(),
             "field" => self.pick(&["a", "b", "1", "", "?"]).to_owned(),
+            "glob" => self.pick(&GLOBS).to_owned(),
             "script" => self.pick(&SCRIPTS).to_owned(),
             "number" => self.pick(&NUMBERS).to_owned(),
             "score" => self.pick(&SCORES).to_owned(),
@@ -305,7 +376,9 @@ impl Generator {
         templates.push("MULTI");
         for _ in 0..self.rng.below(5) {
             let template = self.pick(TEMPLATES);
-            if template.split(' ').any(|word| ["key", "keys", "zset"].contains(&word)) && !template.contains("RANK") {
+            if template.split(' ').any(|word| ["key", "keys", "zset", "list", "set"].contains(&word))
+                && !template.contains("RANK")
+            {
                 templates.push(template);
             }
         }
@@ -321,16 +394,40 @@ impl Generator {
         commands
     }
 
+    /// Returns commands on a collection with about as many entries as its encoding for small ones can have.
+    fn large_collection(&mut self) -> Vec<Vec<String>> {
+        let (kind, add, width) =
+            self.pick(&[("hash", "HSET", 2), ("zset", "ZADD", 2), ("list", "LPUSH", 1), ("set", "SADD", 1)]);
+        let mut fill = strings(&[add, "large"]);
+        fill.extend((0..width * self.pick(&[1_023, 1_024, 1_025, 1_100])).map(|i| (i / width).to_string()));
+        let is_of_kind = |template: &&str| {
+            template.split(' ').any(|word| word == kind) || (kind == "hash" && template.starts_with('H'))
+        };
+        let templates = Vec::from_iter(TEMPLATES.iter().chain(EXACT_TEMPLATES).copied().filter(is_of_kind));
+        let mut commands = vec![fill];
+        self.only_key = Some("large");
+        while commands.len() < 30 {
+            let (template, mut args) = (self.pick(&templates), Vec::new());
+            self.expand(template, &mut args);
+            if !(self.is_before_7_2 && template.ends_with("WITHSCORE")) {
+                commands.push(args);
+            }
+        }
+        commands.push(strings(&["DEL", "large"]));
+        commands
+    }
+
     /// Returns a pipeline of commands, which ends outside a MULTI.
     fn pipeline(&mut self) -> Vec<Vec<String>> {
         let mut commands: Vec<Vec<String>> = Vec::new();
         self.only_key = self.pick(&[None, None, Some("a"), Some("z")]);
         for _ in 0..self.pick(&[1, 10, 100, 200]) {
             let mut args = Vec::new();
-            let template = self.pick(TEMPLATES);
+            let is_exact = self.one_in(20);
+            let template = self.pick(if is_exact { EXACT_TEMPLATES } else { TEMPLATES });
             self.expand(template, &mut args);
             // Redis has an error of its own for an EXEC with arguments.
-            if template != "EXEC" && self.one_in(30) {
+            if template != "EXEC" && !is_exact && self.one_in(30) {
                 if args.len() > 1 && self.one_in(2) {
                     args.pop();
                 } else {
@@ -352,6 +449,9 @@ impl Generator {
         for _ in 0..3 {
             commands.extend(self.watched_transaction());
         }
+        if self.one_in(4) {
+            commands.extend(self.large_collection());
+        }
         commands.push(strings(&["RENAME", self.pick(&KEYS), self.pick(&KEYS)]));
         // Redis counts an expired key until a command looks at it.
         commands.push(strings(&[&["EXISTS"], &KEYS[..]].concat()));
@@ -363,7 +463,9 @@ impl Generator {
             3 => strings(&["HELLO", "3"]),
             4..8 => strings(&["DBSIZE"]),
             8..12 => strings(&["KEYS", glob]),
-            12..14 => strings(&["SCAN", "0", "TYPE", self.pick(&["hash", "string", "zset", "set"]), "COUNT", "1000"]),
+            12..14 => {
+                strings(&["SCAN", "0", "TYPE", self.pick(&["hash", "string", "zset", "list", "set"]), "COUNT", "1000"])
+            }
             _ => strings(&["SCAN", "0", "MATCH", glob, "COUNT", "1000"]),
         });
         commands
@@ -381,8 +483,8 @@ enum Reply {
 }
 
 impl Reply {
-    /// Removes what may differ between the servers: the elapsed time, the order of listings, the server's name,
-    /// and where a script has failed.
+    /// Removes what may differ between the servers: the elapsed time, the order of listings and sets, the server's
+    /// name, and where a script has failed.
     fn normalize(&mut self, command: &[String], generator: &Generator) {
         let start = generator.start;
         let steps = |seconds: i64| (seconds + TIME_STEP / 2) / TIME_STEP;
@@ -391,8 +493,13 @@ impl Reply {
             ("PTTL", Reply::Integer(time @ 0..)) => *time = steps(*time / 1_000),
             ("EXPIRETIME", Reply::Integer(time @ 0..)) => *time = steps(*time - start),
             ("PEXPIRETIME", Reply::Integer(time @ 0..)) => *time = steps(*time / 1_000 - start),
-            ("KEYS", Reply::Aggregate(_, keys)) => keys.sort(),
-            ("SCAN", Reply::Aggregate(_, parts)) => parts[1].normalize(&strings(&["KEYS"]), generator),
+            (
+                "KEYS" | "SMEMBERS" | "SPOP" | "SRANDMEMBER" | "SUNION" | "SINTER" | "SDIFF",
+                Reply::Aggregate(_, names),
+            ) => {
+                names.sort();
+            }
+            ("SCAN" | "SSCAN", Reply::Aggregate(_, parts)) => parts[1].normalize(&strings(&["KEYS"]), generator),
             ("EVAL" | "EVAL_RO", Reply::Line(error)) => error.truncate(error.find(" script: ").unwrap_or(error.len())),
             ("HELLO", Reply::Aggregate(_, fields)) => fields.clear(),
             (name, reply) if name.starts_with('Z') && generator.is_before_7_2 => reply.reprint_scores(),
@@ -462,7 +569,7 @@ impl Connection {
                 self.0.by_ref().take(len as u64 + 2).read_to_end(&mut bytes).unwrap();
                 Reply::Bulk(bytes.escape_ascii().to_string())
             }
-            ("*", Ok(len @ 0..)) => Reply::Aggregate(line, (0..len).map(|_| self.read()).collect()),
+            ("*" | "~", Ok(len @ 0..)) => Reply::Aggregate(line, (0..len).map(|_| self.read()).collect()),
             ("%", Ok(len)) => Reply::Aggregate(line, (0..2 * len).map(|_| self.read()).collect()),
             _ => Reply::Line(line),
         }
@@ -473,7 +580,9 @@ impl Connection {
 #[ignore = "needs redis-server"]
 fn random_commands_get_the_replies_of_redis() {
     let redis_addr = private_address();
-    let _redis = RedisServer::start(redis_addr, &[]);
+    // These encodings keep the order of large collections, and scan them in one page.
+    let options = ["--hash-max-listpack-entries", "9999", "--zset-max-listpack-entries", "9999"];
+    let _redis = RedisServer::start(redis_addr, &options);
     let node = NodeBuilder::new().start_with(&["--redis", "127.0.0.1:0", "--partitions", "16"]);
     let (mut redis, mut sloop) = (Connection::open(redis_addr), Connection::open(node.redis()));
     #[expect(clippy::disallowed_methods, reason = "absolute expiry times have to be in the future")]

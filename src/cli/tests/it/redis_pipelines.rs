@@ -41,7 +41,7 @@ fn commands_share_rounds() {
 fn failure_does_not_affect_other_commands() {
     let (_node, mut client) = start();
     let write_then = |rest: &str| eval(&format!("redis.call('INCRBY', KEYS[1], 100) {rest}"));
-    let too_many_fields = format!("HSET h{}", String::from_iter((0..1_024).map(|i| format!(" {i} v"))));
+    let too_large = format!("HSET h large {}", "x".repeat(10 << 20));
     client.check(&[
         ("INCR k", ":1"),
         ("HSET k f v", "-WRONGTYPE .."),
@@ -59,7 +59,7 @@ fn failure_does_not_affect_other_commands() {
         ("EXEC", "-EXECABORT .."),
         ("GET k", "4"),
         ("HSET h first v", ":1"),
-        (&too_many_fields, "-UNSUPPORTED .."),
+        (&too_large, "-UNSUPPORTED .."),
         ("HSET h second v", ":1"),
         ("HKEYS h", "[first second]"),
     ]);

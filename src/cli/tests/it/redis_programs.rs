@@ -67,17 +67,17 @@ fn exec_runs_the_scripts_that_were_known_when_they_were_queued() {
 }
 
 #[test]
-fn hash_is_limited_and_keeps_its_expiry_when_renamed() {
+fn large_hash_keeps_its_expiry_when_renamed() {
     let (_node, mut client) = start();
     let fields: Vec<String> = (0..1_024).map(|field| format!("{field} v")).collect();
     client.check(&[
         (&format!("HSET h {}", fields.join(" ")), ":1024"),
-        ("HSET h 0 new extra v", "-UNSUPPORTED a hash can have at most 1024 fields.."),
+        ("HSET h 0 new extra v", ":1"),
         ("EXPIREAT h 4000000000", ":1"),
         ("GETDEL h", "-WRONGTYPE .."),
         ("RENAME h g", "OK"),
         ("RENAME h g", "-ERR no such key"),
-        ("HMGET g 0 extra", "[v nil]"),
+        ("HMGET g 0 extra", "[new v]"),
         ("EXPIRETIME g", ":4000000000"),
         ("SET s v", "OK"),
         ("SCAN 0 TYPE hash", "[0 [g]]"),

@@ -13,17 +13,17 @@ fn rejected(node: &TestNode, command: &str) -> f64 {
 #[test]
 fn missing_commands_and_limits_are_rejected_and_counted() {
     let (node, mut client) = start();
-    let fields: String = (0..1_024).map(|field| format!(" {field} 1")).collect();
-    assert_eq!(client.call(&format!("HSET h{fields}")), ":1024");
+    assert_eq!(client.call("HSET h f 1"), ":1");
     let long = "k".repeat(1_100);
     let cases = [
-        ("SISMEMBER k a", "sismember"),
-        ("RPUSH k a", "rpush"),
+        ("SINTER k a", "sinter"),
+        ("BLPOP k 0", "blpop"),
+        ("LMOVE k a LEFT LEFT", "lmove"),
         ("ZUNIONSTORE k 1 a", "zunionstore"),
         ("OBJECT ENCODING k", "object"),
         ("FUNCTION LOAD x", "function"),
         ("MSETNX a 1 b 2", "msetnx"),
-        ("HINCRBY h new 1", "hincrby"),
+        (&format!("HSET h new {}", "x".repeat(10 << 20)), "hset"),
         (&format!("GET {long}"), "get"),
         (&format!("MGET a {long}"), "mget"),
         (&format!("KEYS {long}{long}"), "keys"),
@@ -58,7 +58,7 @@ fn commands_on_one_key_work_or_are_rejected() {
 fn rejections_in_scripts_are_counted() {
     let (node, mut client) = start();
     let sources = [
-        "return redis.call('RPUSH', KEYS[1], 'a')",
+        "return redis.call('PFADD', KEYS[1], 'a')",
         "return redis.pcall('GET', 'other')",
         "return cmsgpack.pack(1)",
         "while true do end",
@@ -75,7 +75,7 @@ fn rejections_in_scripts_are_counted() {
 #[test]
 fn rejections_in_transactions_are_counted_once() {
     let (node, mut client) = start();
-    for (first, second, label) in [("SET k 1", "SADD s a", "sadd"), ("SET k 1", "RENAME k a", "rename")] {
+    for (first, second, label) in [("SET k 1", "PFADD s a", "pfadd"), ("SET k 1", "RENAME k a", "rename")] {
         client.check(&[("MULTI", "OK"), (first, "QUEUED"), (second, "-UNSUPPORTED .."), ("EXEC", "-EXECABORT ..")]);
         assert_eq!(rejected(&node, label), 1.0);
     }
@@ -98,17 +98,19 @@ fn exec(client: &mut RedisClient, commands: &[&str]) -> String {
 #[test]
 fn limit_fails_the_whole_transaction() {
     let (_node, mut client) = start();
-    let pairs = |count| (0..count).map(|i| format!(" {i} {i}")).collect::<String>();
-    let (set, hash) = (format!("ZADD k{}", pairs(1_024)), format!("HSET k{}", pairs(1_024)));
+    // Neither has room for another entry.
+    let filler = "x".repeat((10 << 20) - 34);
+    let (full_set, full_hash) = (format!("ZADD k 0 {filler}x"), format!("HSET k {filler} v"));
+    let set = "ZADD k 0 a";
     let long = "x".repeat(3_000);
     let cases: [(&str, &[&str]); 15] = [
-        (&set, &["ZADD k 0 new", "ZCARD k"]),
-        (&set, &["ZADD k 0x10 0"]),
-        (&set, &["ZRANGE k - + BYLEX"]),
-        (&set, &[&format!("ZMSCORE k{}", pairs(600))]),
-        (&set, &["EVAL pcall(redis.pcall,'ZADD',KEYS[1],0,'new') 1 k"]),
-        (&hash, &["HINCRBY k new 1", "HLEN k"]),
-        (&hash, &[&format!("HSCAN k 0 MATCH {long}")]),
+        (&full_set, &["ZADD k 0 new", "ZCARD k"]),
+        (set, &["ZADD k 0x10 0"]),
+        (set, &["ZRANGE k - + BYLEX"]),
+        (set, &[&format!("ZMSCORE k{}", " a".repeat(250_001))]),
+        (&full_set, &["EVAL pcall(redis.pcall,'ZADD',KEYS[1],0,'new') 1 k"]),
+        (&full_hash, &["HINCRBY k new 1", "HLEN k"]),
+        ("HSET k f v", &[&format!("HSCAN k 0 MATCH {long}")]),
         ("SET k 1", &["SETRANGE k 20000000 a"]),
         ("SET k 1", &["SETRANGE k 1000000 a", &format!("EXISTS{}", " k".repeat(70))]),
         ("SET k 1", &["INCRBYFLOAT k 1e22"]),

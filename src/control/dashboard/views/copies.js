@@ -32,10 +32,10 @@ function value({ valueBase64, valueBytes, decoded }) {
   const boxes = elements.map(({ valueBase64, valueBytes }) => valueBox(atob(valueBase64), valueBytes))
   if (redisType === 'string') return boxes
   const items = elements.flatMap(({ nameBase64, valueBase64 }, i) => [
-    h('dt', {}, escapeKey(atob(nameBase64))),
-    h('dd', {}, redisType === 'hash' ? boxes[i] : atob(valueBase64)),
+    h('dt', {}, redisType === 'list' ? String(i) : escapeKey(atob(nameBase64))),
+    h('dd', {}, redisType === 'hash' || redisType === 'list' ? boxes[i] : atob(valueBase64)),
   ])
-  const size = plural(length, redisType === 'hash' ? 'field' : 'member')
+  const size = plural(length, redisType === 'hash' ? 'field' : redisType === 'list' ? 'element' : 'member')
   return [h('small', {}, `${redisType} of ${size}${elements.length < length ? ', truncated' : ''}`), h('dl', {}, items)]
 }
 

@@ -114,7 +114,8 @@ export function editor(key, send, reject) {
     const patch = { context, namesInBase64: true }
     if (isHash(shown) && !field && draft.picked !== '') return reject('the field has no name, so nothing was written')
     if (isRemoval) {
-      return old.length ? send('PATCH', { ...patch, remove: [field] }) : reject(`there is no field "${draft.name}"`)
+      const mayExist = old.length > 0 || (shown.length ?? 0) > shown.fields.length
+      return mayExist ? send('PATCH', { ...patch, remove: [field] }) : reject(`there is no field "${draft.name}"`)
     }
     const valueBase64 = btoa(fromText(draft))
     if (!valueBase64 && (!old.length || old.some(value => value.valueBase64))) {

@@ -12,7 +12,8 @@ import { editor, MAX_BYTES } from './editor.js'
 /** @typedef {{nameBase64: string, isCounter: boolean, values: Value[]}} Field */
 /**
  * @typedef {{at: number, answeredBy: string[], context: string, revision: string | null, values: Value[],
- *   fields: Field[], redisType: string | null, readOnly: string | null}} Contents the response of /admin/contents
+ *   fields: Field[], redisType: string | null, length: number | null, readOnly: string | null}} Contents
+ *   the response of /admin/contents
  */
 
 /** @param {Contents} contents */
@@ -24,7 +25,7 @@ function title({ values, fields, revision }) {
 }
 
 /**
- * The elements of a Redis hash or sorted set have no times of their own, so any of them stands for the key.
+ * The entries of a Redis collection have no times of their own, so any of them stands for the key.
  * @param {Value} element
  */
 const lastWrite = ({ lwwMillis, expiresAtMillis }) =>
@@ -34,7 +35,7 @@ const lastWrite = ({ lwwMillis, expiresAtMillis }) =>
  * @param {string} key
  * @param {Contents} contents
  */
-function notes(key, { values, fields, revision, redisType, readOnly }) {
+function notes(key, { values, fields, revision, redisType, length, readOnly }) {
   const isAbsent = !values.length && !fields.length
   const isReadOnly = readOnly && redisType !== 'hash'
   const redisKey = `=db0/${key}`
@@ -45,8 +46,17 @@ function notes(key, { values, fields, revision, redisType, readOnly }) {
     values.length > 1 && 'The siblings were written concurrently. A get returns the first as the latest.',
     fields.some(field => field.values.length > 1) && 'Of concurrent values of a field, a get returns the first.',
     redisType && `This is a Redis ${redisType}, last written ${lastWrite(fields[0].values[0])}.`,
+    length !== null && length > fields.length && `These are the first ${fields.length} of its ${length} entries.`,
     isReadOnly && (revision || values.length > 1) && describeError(`Read-only here, because ${readOnly}`),
   ].filter(Boolean)
+}
+
+/** @type {Record<string, string[]>} */
+const HEADS = {
+  hash: ['Field', 'Value'],
+  'sorted set': ['Member', 'Score'],
+  list: ['Index', 'Element'],
+  set: ['Member'],
 }
 
 /**
@@ -54,20 +64,20 @@ function notes(key, { values, fields, revision, redisType, readOnly }) {
  * @param {(field: string) => void} edit
  */
 function fieldTable({ fields, redisType }, edit) {
-  const rows = fields.flatMap(({ nameBase64, isCounter, values }) =>
+  const rows = fields.flatMap(({ nameBase64, isCounter, values }, index) =>
     values.map((value, i) => {
       const kind = isCounter ? 'counter' : values.length > 1 ? `sibling ${i + 1} of ${values.length}` : ''
       const text = atob(value.valueBase64)
-      const name = h('td', {}, h('pre', {}, escapeKey(atob(nameBase64))), h('small', {}, kind))
+      const label = redisType === 'list' ? String(index) : escapeKey(atob(nameBase64))
+      const name = h('td', {}, h('pre', {}, label), h('small', {}, kind))
       const button = h('button', { type: 'button', onclick: () => edit(atob(nameBase64)) }, 'Edit')
       if (redisType === 'hash' && text.length <= MAX_BYTES) name.append(button)
       const isNumber = isCounter || redisType === 'sorted set'
       const cell = h('td', {}, isNumber ? h('pre', {}, text) : valueBox(text))
-      return h('tr', {}, name, cell, redisType ? '' : timesCell(value))
+      return h('tr', {}, name, redisType === 'set' ? '' : cell, redisType ? '' : timesCell(value))
     }),
   )
-  const heads = redisType === 'sorted set' ? ['Member', 'Score'] : ['Field', 'Value']
-  return rows.length ? table('versions fields', redisType ? heads : [...heads, 'Written'], rows) : ''
+  return rows.length ? table('versions fields', redisType ? HEADS[redisType] : [...HEADS.hash, 'Written'], rows) : ''
 }
 
 /**

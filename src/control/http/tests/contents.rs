@@ -92,6 +92,17 @@ async fn copies_of_a_hash_are_decoded_even_if_it_is_large() {
 }
 
 #[tokio::test]
+async fn only_the_start_of_a_large_collection_is_shown() {
+    let server = TestServer::start(None).await;
+    for names in [0..1_000, 1_000..1_500] {
+        let fields: serde_json::Map<_, _> = names.map(|name| (name.to_string(), json!(""))).collect();
+        server.send(Method::PATCH, "/kv/=h", &[], json!({"set": fields}).to_string()).await;
+    }
+    let shown = server.get(&path("=h")).await.json();
+    assert_eq!((shown["fields"].as_array().unwrap().len(), &shown["length"]), (1_024, &json!(1_500)));
+}
+
+#[tokio::test]
 async fn edited_string_does_not_become_a_hash() {
     let server = TestServer::start(None).await;
     for key in ["=db0/s", "=db15/s"] {

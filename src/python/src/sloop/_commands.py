@@ -149,7 +149,7 @@ def patch(
     """Changes some fields of a key atomically, and leaves the others alone. `get` returns them all.
 
     A name may occur only once. An ordinary key holds up to 1,000 fields and 1 MiB, and their names have 1 to 255 bytes
-    of UTF-8. The fields of a linearizable key are a Redis hash of up to 1,024 fields and 10 MiB, in which `add` changes
+    of UTF-8. The fields of a linearizable key are a Redis hash of up to 10 MiB, in which `add` changes
     a field that holds a decimal number. The other arguments and the errors are those of `put`.
 
     Args:

@@ -12,7 +12,7 @@ _LENGTH = re.compile(rb"(0|[1-9][0-9]{0,7})\r\n")
 def decode_hash(value: bytes) -> dict[bytes, bytes]:
     """Returns the fields in the order of their creation, or none unless the value is exactly one hash."""
     header = _LENGTH.match(value, len(HASH_PREFIX)) if value.startswith(HASH_PREFIX) else None
-    if header is None or int(header[1]) % 2 or int(header[1]) > 2 * MAX_HASH_FIELDS:
+    if header is None or int(header[1]) % 2:
         return {}
     offset, bulks = header.end(), []
     for _ in range(int(header[1])):

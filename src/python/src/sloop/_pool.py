@@ -25,6 +25,7 @@ from ._protocol import (
     FIELDS,
     HASHES,
     KEY_TTL,
+    LARGE_HASHES,
     LOOKUP,
     NOT_FOUND,
     PROGRESS_REPORTS,
@@ -564,7 +565,7 @@ class Pool:
         return connection
 
     async def _connect(self, endpoint: Endpoint, core: int, timeout: float) -> Connection:
-        features = PROGRESS_REPORTS | FIELDS | KEY_TTL | CHANGE_FEED | LOOKUP | HASHES | NOT_FOUND
+        features = PROGRESS_REPORTS | FIELDS | KEY_TTL | CHANGE_FEED | LOOKUP | HASHES | LARGE_HASHES | NOT_FOUND
         hello = handshake(self._config.token, core, features)
         try:
             connection = await self._backend.connect(endpoint, self._config.tls, hello, timeout)

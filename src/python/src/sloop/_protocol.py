@@ -49,6 +49,7 @@ CHANGE_FEED = 16
 LOOKUP = 32
 # The feature with which a node patches linearizable keys, and knows IF_PRESENT.
 HASHES = 256
+LARGE_HASHES = 4096
 # The feature with which a node has an error of its own for a patch that a lookup has not found.
 NOT_FOUND = 512
 

@@ -16,10 +16,11 @@ use bytes::BytesMut;
 use sloop_wire::codec::Reader;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::limits::MAX_OPERATION_LEAD;
+use sloop_wire::message::collection::needs_version_6;
 use sloop_wire::message::{
-    Change, ContextError, Delete, Edit, EditResult, Group, Interpreter, OperationNumber, Outcome, Precondition,
-    Program, Put, QuorumReport, ReadResult, Refusal, Reply, Request, RequestOptions, ServerError, SetCondition,
-    Sibling, Watch, WriteMode, WriteResult, revision_context, write_digest,
+    Change, ContextError, Delete, Edit, EditError, EditResult, Group, Interpreter, OperationNumber, Outcome,
+    Precondition, Program, Put, QuorumReport, ReadResult, Refusal, Reply, Request, RequestOptions, ServerError,
+    SetCondition, Sibling, Watch, WriteMode, WriteResult, revision_context, write_digest,
 };
 use sloop_wire::response::{get_outcome, outcome_bytes, put_outcome};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
@@ -30,6 +31,7 @@ use super::edit::{Edited, Stored, apply_edit};
 use super::writers::is_node_id;
 use crate::causality::digest::Digest;
 use crate::causality::{Ballot, Floor, OperationResult, Register, Verdict, VersionSet};
+use crate::ids::ClusterVersion;
 use crate::limits::{DEDUP_WINDOW, MIN_LARGE_SET_BYTES};
 use crate::ring::Uncertainty;
 
@@ -69,6 +71,8 @@ pub(crate) struct Batch<'a> {
     /// evicts none early.
     pub(super) steady_for: Duration,
     pub(super) interpreter: Option<&'static dyn Interpreter>,
+    /// Selects the formats that values may have.
+    pub(super) version: ClusterVersion,
     /// Why the current request cannot be decided by the time that this node knows, if that has turned out.
     clock_error: Option<ServerError>,
     /// The total size of the values that pipelines have written.
@@ -98,6 +102,7 @@ impl<'a> Batch<'a> {
             uncertainty: Uncertainty::default(),
             steady_for: Duration::MAX,
             interpreter: None,
+            version: ClusterVersion::LATEST,
             clock_error: None,
             pipelined_bytes: 0,
         };
@@ -385,6 +390,7 @@ impl<'a> Batch<'a> {
         copy.is_changed = false;
         copy.written_at = self.written_at;
         copy.uncertainty = self.uncertainty;
+        copy.version = self.version;
         let output =
             interpreter.run(program, self.now, &mut |request| copy.execute(request, &mut OperationResult::default()));
         self.clock_error = self.clock_error.take().or(copy.clock_error);
@@ -427,6 +433,9 @@ impl<'a> Batch<'a> {
     /// Creates the next revision. Revisions follow the clock if they can, so that they keep rising even after a cluster
     /// has been restored from a backup.
     fn write(&mut self, value: Option<Value>, expires_at: Option<WallTime>) -> Verdict {
+        if self.version < ClusterVersion::SIXTH && value.as_ref().is_some_and(needs_version_6) && value != self.value {
+            return Verdict::Failed(EditError::TooManyFields);
+        }
         let register = self.register.to_mut();
         register.revision = register.revision.saturating_add(1).max(micros(self.now));
         self.value = value;

@@ -65,6 +65,30 @@ impl TestKey {
     }
 }
 
+#[test]
+fn new_collections_wait_for_cluster_version_6() {
+    use sloop_wire::message::collection::{Element, encode};
+
+    let names = Vec::from_iter((0..1_024).map(|i| i.to_string()));
+    let full = encode(names.iter().map(|name| [name.as_bytes(); 2])).unwrap().unwrap();
+    let set = |value| {
+        Request::Edit(Edit::new(key(), Change::Set { value, condition: SetCondition::Always, keeps_expiry: false }))
+    };
+    let grow = Patch::new(key(), vec![("new".into(), FieldChange::Add(1))]).into_request(WriteMode::Blind).unwrap();
+    let list = encode([Element(b"a")]).unwrap().unwrap();
+    let (mode, options) = (WriteMode::Blind, RequestOptions::default());
+    let put = Request::Put(Put { key: key(), value: list.clone(), mode, operation: None, options });
+    for request in [grow, set(list), put] {
+        let mut batch = Batch::new(None, Floor::default(), START);
+        batch.version = ClusterVersion::FIFTH;
+        assert!(batch.apply(&numbered(set(full.clone()), 1, 1)).is_ok());
+        assert_eq!(batch.apply(&numbered(request.clone(), 2, 1)), Err(EditError::TooManyFields.into()));
+        assert_eq!(batch.value.as_ref(), Some(&full));
+        batch.version = ClusterVersion::SIXTH;
+        assert!(batch.apply(&numbered(request, 3, 1)).is_ok());
+    }
+}
+
 fn key() -> Key {
     Key::new("=k").unwrap()
 }

@@ -408,6 +408,7 @@ const contents = state => ({
     .map(({ dot, valueBase64, lwwMillis, expiresAtMillis }) => ({ dot, valueBase64, lwwMillis, expiresAtMillis })),
   fields: [],
   redisType: null,
+  length: null,
   readOnly: null,
 })
 

@@ -29,7 +29,8 @@ def snippet(title, language):
 
 def contents(client):
     """Returns the value and the expiry time of each key."""
-    read = {b"string": client.get, b"hash": client.hgetall}
+    read = {b"string": client.get, b"hash": client.hgetall, b"set": client.smembers}
+    read[b"list"] = lambda key: client.lrange(key, 0, -1)
     read[b"zset"] = lambda key: client.zrange(key, 0, -1, withscores=True)
     return {key: (read[client.type(key)](key), client.pexpiretime(key)) for key in client.keys()}
 
@@ -49,10 +50,10 @@ class Procedures(unittest.TestCase):
 
     def test_trial_shows_rejections(self):
         with self.assertRaises(redis.ResponseError):
-            self.connect(SLOOP_PORT).sadd("set", "member")
+            self.connect(SLOOP_PORT).pfadd("uniques", "member")
         command = snippet("Does my application fit?", "sh").replace("127.0.0.1", HOST)
         command = command.replace("curl", f"curl --noproxy '*' --oauth2-bearer {self.cluster.token}")
-        self.assertIn('command="sadd"} 1', self.output("sh", "-c", command))
+        self.assertIn('command="pfadd"} 1', self.output("sh", "-c", command))
 
     def test_data_moves_in_and_out(self):
         command = ["redis-server", "--bind", HOST, "--port", str(REDIS_PORT), "--requirepass", self.cluster.token]
@@ -63,6 +64,8 @@ class Procedures(unittest.TestCase):
             original.set(f"string{i}", bytes(range(256)) * i)
             original.hset(f"hash{i}", mapping={field: i for field in range(i + 1)})
             original.zadd(f"zset{i}", {bytes([255, member]): (member - 50) / 7 for member in range(i + 1)})
+            original.rpush(f"list{i}", *range(i + 1), b"\xff", 0)
+            original.sadd(f"set{i}", *range(i + 1), b"\xff")
         original.zadd("extremes", {"a": "-inf", "b": 5e-324, "c": 1_800_000_000_000_001, "d": 1e308, "e": "inf"})
         for key in original.keys("*[02468]"):
             original.expire(key, 3600)
@@ -85,6 +88,9 @@ class Procedures(unittest.TestCase):
         client.set("string", "value")
         client.hset("hash", "field", "value")
         client.zadd("zset", {b"\xff": 0.1, "last": "inf"})
+        client.rpush("list", "b", b"\xff", "b")
+        client.sadd("set", "a", b"\xff")
+        client.hset("large", mapping=dict.fromkeys(range(2000), "value"))
         client.expire("zset", 3600)
         expected = contents(client)
         self.env |= {"SLOOP_TOKEN": self.cluster.token, "SLOOP_ADDR": f"{HOST}:{Cluster.PORTS[0]}"}

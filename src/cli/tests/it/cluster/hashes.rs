@@ -13,9 +13,15 @@ fn cluster() -> TestCluster {
 }
 
 #[test]
-fn get_prints_the_members_and_scores_of_a_sorted_set() {
+fn get_prints_the_entries_of_a_collection() {
     let cluster = cluster();
-    RedisClient::connect(cluster.node(0).redis()).check(&[("ZADD s inf c 0.5 a -3 b", ":3")]);
+    let commands = [("ZADD s inf c 0.5 a -3 b", ":3"), ("LPUSH chat a \x1b a", ":3"), ("SADD tags y x y", ":2")];
+    RedisClient::connect(cluster.node(0).redis()).check(&commands);
+    assert_eq!(cluster.sloop(1, &["get", "=db0/chat"]).ok(), "a\n\\x1b\na\n");
+    assert_eq!(cluster.sloop(1, &["get", "=db0/tags"]).ok(), "y\nx\n");
+    let shown = cluster.node(1).get(&format!("/admin/contents?hex={}", hex::encode("=db0/chat"))).ok();
+    let first = &shown["fields"][0]["values"][0]["valueBase64"];
+    assert_eq!(json!([shown["redisType"], shown["length"], first]), json!(["list", 3, "YQ=="]));
     assert_eq!(cluster.sloop(1, &["get", "=db0/s"]).ok(), "b=-3\na=0.5\nc=inf\n");
 }
 
@@ -103,7 +109,6 @@ fn rejected_patch_changes_nothing() {
     for (body, message) in [
         (json!({"set": {"0": "new"}, "add": {"1": 1}}), "not a decimal"),
         (json!({"set": {"0": "new"}, "add": {"max": 1}}), "overflow"),
-        (json!({"set": {"one more": ""}}), "more than 1024 fields"),
         (json!({"set": {"0": "x".repeat(5 << 20)}}), "more than 10485760 bytes"),
     ] {
         assert_error(&patch("/kv/=h", message, &body), 409, message);
@@ -111,6 +116,9 @@ fn rejected_patch_changes_nothing() {
     }
     let found = node.get("/kv/=h").ok();
     assert!(found["revision"] == revision && found["fields"] == json!(fields));
+
+    patch("/kv/=h", "grow", &json!({"set": {"one more": "v"}})).ok();
+    assert_eq!(node.get("/kv/=h").ok()["fields"].as_object().unwrap().len(), 1_025);
 
     node.put("=text", "kept");
     assert_error(&patch("/kv/=text", "1", &json!({"remove": ["f"]})), 409, "does not consist of fields");

@@ -291,10 +291,10 @@ fn first_pass_names_exactly_the_keys_beyond_a_limit() {
     let lines = [
         wide("a", 1_000),
         large("b", 1 << 20),
-        wide("=c", 1_024),
+        wide("=c", 1_025),
         wide("d", 1_001),
         large("e", (1 << 20) + 1),
-        wide("=f", 1_025),
+        large("=f", 10 << 20),
         json!({"id": "g".repeat(1_041)}).to_string(),
         json!({"id": "h", "": 1}).to_string(),
     ];

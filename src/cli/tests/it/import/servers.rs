@@ -1,6 +1,6 @@
 //! Running Redis servers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use redis::{Connection, Value, cmd};
 
@@ -27,6 +27,8 @@ fn everything(connection: &mut Connection) -> BTreeMap<(u8, Vec<u8>), (String, i
             let contents = match &*cmd("TYPE").arg(&key).query::<String>(connection).unwrap() {
                 "string" => format!("{:?}", cmd("GET").arg(&key).query::<Value>(connection)),
                 "hash" => format!("{:?}", cmd("HGETALL").arg(&key).query::<BTreeMap<Vec<u8>, Vec<u8>>>(connection)),
+                "list" => format!("{:?}", cmd("LRANGE").arg(&key).arg(&[0, -1]).query::<Value>(connection)),
+                "set" => format!("{:?}", cmd("SMEMBERS").arg(&key).query::<BTreeSet<Vec<u8>>>(connection)),
                 _ => {
                     let range = cmd("ZRANGE").arg(&key).arg(&["0", "-1", "WITHSCORES"]).clone();
                     format!("{:?}", range.query::<Vec<(Vec<u8>, f64)>>(connection).unwrap())
@@ -54,18 +56,19 @@ fn cut_over_copies_verifies_and_prunes() {
     let (target, (_server, url)) = (Target::start(), start(&["--databases", "17"]));
     let (mut source, mut copy) = (connect(&url), connect(&format!("redis://{}", target.node.redis())));
     run(&mut source, &format!("SELECT 3; SET a three; SELECT 0; MSET {}; SET a zero EXAT {LATER}", pairs(600)));
-    run(&mut source, &format!("HSET user name ada note x; EXPIREAT user {LATER}; HSET full {}", pairs(1_024)));
-    run(&mut source, &format!("ZADD scores 0.1 a -3 b inf c 1e300 d -inf e; ZADD ranks {}", pairs(1_024)));
+    run(&mut source, &format!("HSET user name ada note x; EXPIREAT user {LATER}; HSET full {}", pairs(1_025)));
+    run(&mut source, &format!("ZADD scores 0.1 a -3 b inf c 1e300 d -inf e; ZADD ranks {}", pairs(1_025)));
+    run(&mut source, &format!("RPUSH chat b a b; RPUSH long {0}; SADD tags x y; SADD seen x {0}", pairs(1_025)));
     for (key, value) in [(&b""[..], &b""[..]), (b"\xff\0", b"\xffsloop*0\r\n"), (b"large", &[b'x'; 100_000])] {
         cmd("SET").arg(key).arg(value).exec(&mut source).unwrap();
     }
     let expected = everything(&mut source);
 
-    run(&mut source, "RPUSH jobs a; SADD tags a; XADD log * a b; SETRANGE huge 10485760 x");
-    run(&mut source, &format!("HSET wide {0}; ZADD long {0}; SET {1} 1", pairs(1_025), "k".repeat(1_036)));
+    run(&mut source, "XADD log * a b; SETRANGE huge 10485760 x");
+    run(&mut source, &format!("RPUSH wide {0} {0}; SET {1} 1", "x".repeat(5 << 20), "k".repeat(1_036)));
     cmd("HSET").arg(&["heavy", "f", &"x".repeat(10 << 20)]).exec(&mut source).unwrap();
     run(&mut source, "SELECT 16; SET high 1; SELECT 0");
-    let names = ["jobs", "tags", "log", "huge", "wide", "long", "kkk", "heavy", "high", "cannot hold 9 "];
+    let names = ["log", "huge", "wide", "kkk", "heavy", "high", "cannot hold 6 "];
     target.assert_rejected(&url, "", &names);
     target.import(&url, "--dry-run --skip-unsupported").expect_error(0, "wide");
     assert_eq!(target.keys(), [""; 0]);
@@ -73,7 +76,7 @@ fn cut_over_copies_verifies_and_prunes() {
     assert!(everything(&mut copy) == expected);
     target.import(&url, "--verify --skip-unsupported").ok();
 
-    run(&mut source, &format!("DEL jobs tags log huge wide long heavy {}", "k".repeat(1_036)));
+    run(&mut source, &format!("DEL log huge wide heavy {}", "k".repeat(1_036)));
     run(&mut source, "HDEL user note; DEL 7; PERSIST a; SET new 1; SELECT 16; FLUSHDB; SELECT 3; RENAME a b; SELECT 0");
     let error = target.import(&url, "--verify").expect_code(1).stderr;
     for line in ["value: \"=db0/user", "extra: \"=db0/7", "expiry: \"=db0/a", "missing: \"=db0/new", "extra: \"=db3/a"]
@@ -88,8 +91,8 @@ fn cut_over_copies_verifies_and_prunes() {
     assert!(everything(&mut copy) == everything(&mut source));
     assert_eq!(target.keys().iter().filter(|key| !key.starts_with("=db0/")).count(), 5);
 
-    // The order of a hash is no difference.
-    run(&mut source, "HDEL full 0; HSET full 0 0");
+    // The order of a hash or a set is no difference.
+    run(&mut source, "HDEL full 0; HSET full 0 0; SREM seen 0 x; SADD seen x 0");
     target.import(&url, "--verify").ok();
     let keys = target.keys();
     run(&mut source, "FLUSHDB; SELECT 3");
@@ -169,9 +172,9 @@ fn dry_run_names_what_will_not_work() {
     target.assert_rejected(&url.replace("//", "//shop:pw@"), "", &["uniques", "~*"]);
 
     for i in 0..100 {
-        run(&mut source, &format!("RPUSH jobs:{i} a"));
+        run(&mut source, &format!("XADD jobs:{i} * a b"));
     }
-    let error = target.import(&url, "--dry-run").expect_error(1, "80 more list keys like \"jobs:*\" of database 0");
+    let error = target.import(&url, "--dry-run").expect_error(1, "80 more stream keys like \"jobs:*\" of database 0");
     assert!(error.stderr.lines().count() < 30, "{error:?}");
 
     let (host, port) = url.trim_start_matches("redis://").split_once(':').unwrap();
@@ -188,7 +191,7 @@ fn dry_run_names_what_will_not_work() {
 fn server_without_newer_commands_is_imported() {
     let disabled = ["--rename-command", "PEXPIRETIME", "", "--rename-command", "MEMORY", ""];
     let (target, (_server, url)) = (Target::start(), start(&disabled));
-    run(&mut connect(&url), &format!("SET a 1 EXAT {LATER}; HSET h f v; ZADD wide {}", pairs(1_025)));
+    run(&mut connect(&url), &format!("SET a 1 EXAT {LATER}; HSET h f v; ZADD wide 0 {}", "x".repeat(10 << 20)));
     target.assert_rejected(&url, "", &["wide"]);
     target.import(&url, "--skip-unsupported").ok();
     let expires_at = target.get("=db0/a")["siblings"][0]["expiresAtMillis"].as_u64().unwrap();

@@ -48,12 +48,12 @@ function rejections(): void
 {
     $redis = connect();
     $calls = [
-        'a missing command' => fn () => $redis->sCard('set'),
-        'a missing command in a script' => fn () => $redis->eval("return redis.call('LLEN', KEYS[1])", ['list'], 1),
+        'a missing command' => fn () => $redis->xLen('log'),
+        'a missing command in a script' => fn () => $redis->eval("return redis.call('XLEN', KEYS[1])", ['log'], 1),
         'a long script' => fn () => $redis->eval('for i = 1, 1e7 do end', ['key'], 1),
         'a long key' => fn () => $redis->get(str_repeat('k', 1100)),
-        'a large hash' => fn () => $redis->hMSet('hash', range(0, 1024)),
-        'a large sorted set' => fn () => $redis->zAdd('window', ...range(1, 2 * 1025)),
+        'a large hash' => fn () => $redis->hSet('hash', 'field', str_repeat('v', 10 << 20)),
+        'a large sorted set' => fn () => $redis->zAdd('window', 0, str_repeat('m', 10 << 20)),
     ];
     foreach ($calls as $description => $call) {
         try {

@@ -193,7 +193,7 @@ impl<'a, T: Entry<'a>> Iterator for Entries<'a, T> {
 
 impl<'a, T: Entry<'a>> ExactSizeIterator for Entries<'a, T> {}
 
-impl DoubleEndedIterator for Entries<'_, Element<'_>> {
+impl<'a> DoubleEndedIterator for Entries<'a, Element<'a>> {
     #[inline]
     fn next_back(&mut self) -> Option<Self::Item> {
         self.len = self.len.checked_sub(1)?;

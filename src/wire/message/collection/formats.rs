@@ -155,7 +155,7 @@ impl<'a> Entry<'a> for Member<'a> {
     #[inline(always)]
     fn take(input: &mut &'a [u8]) -> Option<Self> {
         let (len, rest) = match **input {
-            [len @ ..LONG, ref rest @ ..] => (usize::from(len), rest),
+            [len, ref rest @ ..] if len < LONG => (usize::from(len), rest),
             [LONG, a, b, c, d, ref rest @ ..] if u32::from_le_bytes([a, b, c, d]) >= u32::from(LONG) => {
                 (u32::from_le_bytes([a, b, c, d]) as usize, rest)
             }

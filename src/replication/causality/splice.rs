@@ -20,6 +20,9 @@ use super::VersionSet;
 /// Number of bytes by which an unchanged part is found between two changes.
 const ANCHOR_BYTES: usize = 48;
 
+/// Number of bytes that tell apart the places of an anchor, if the entries of a value have a common template.
+const LONG_ANCHOR_BYTES: usize = 4_096;
+
 /// How often a changed part is halved in search of unchanged ones. Each level reads the values about once.
 const MAX_DEPTH: u32 = 4;
 
@@ -145,8 +148,7 @@ fn compare(old: &[u8], range: Range<usize>, new: Bytes, depth: u32, pieces: &mut
     let (rest, changed) = (range.start + front..range.end - back, new.slice(front..new.len() - back));
     pieces.push(Piece::Kept(range.start..rest.start));
     let middle = changed.len() / 2;
-    let anchor = changed.get(middle..middle + ANCHOR_BYTES).filter(|_| depth > 0);
-    match anchor.and_then(|anchor| memmem::find(&old[rest.clone()], anchor)) {
+    match if depth > 0 { locate(&old[rest.clone()], &changed[middle..], middle) } else { None } {
         Some(offset) => {
             compare(old, rest.start..rest.start + offset, changed.slice(..middle), depth - 1, pieces);
             compare(old, rest.start + offset..rest.end, changed.slice(middle..), depth - 1, pieces);
@@ -154,6 +156,18 @@ fn compare(old: &[u8], range: Range<usize>, new: Bytes, depth: u32, pieces: &mut
         None => pieces.push(Piece::New(changed)),
     }
     pieces.push(Piece::Kept(rest.end..range.end));
+}
+
+/// Returns where the start of `part` occurs in `old`. It prefers a long match, and the first from `expected` on.
+fn locate(old: &[u8], part: &[u8], expected: usize) -> Option<usize> {
+    let from = expected.min(old.len());
+    let find = |anchor: &[u8]| {
+        let later = memmem::find(&old[from..], anchor).map(|offset| from + offset);
+        later.or_else(|| memmem::find(&old[..old.len().min(from + anchor.len())], anchor))
+    };
+    let short = find(part.get(..ANCHOR_BYTES)?)?;
+    let long = &part[..(part.len() / 2).clamp(ANCHOR_BYTES, LONG_ANCHOR_BYTES)];
+    if old[short..].starts_with(long) { Some(short) } else { find(long).or(Some(short)) }
 }
 
 /// Number of bytes that are compared at once.
@@ -204,6 +218,22 @@ mod tests {
         for new in [old.clone(), format!("{old}x"), format!("header{old}tail"), old[500..].into(), moved, scattered] {
             let splice = Splice::between(&register(1, old.clone()), &register(2, new), 1024).unwrap();
             assert!(encode(&splice).len() < 120, "{splice:?}");
+        }
+    }
+
+    #[test]
+    fn similar_entries_do_not_hide_the_unchanged_part() {
+        let jobs = |ids: Range<usize>| String::from_iter(ids.map(|id| format!("{id:04}{:<300}", "the same template")));
+        let same = "ok,".repeat(10_000);
+        for (old, new) in [
+            (format!("1{same}"), format!("2{same}fail,")),
+            (format!("1{same}"), format!("2fail,{same}fail,")),
+            (format!("1{}", jobs(0..500)), format!("2{}", jobs(0..501))),
+            (jobs(0..500), jobs(1..501)),
+            (jobs(1..501), jobs(0..500)),
+        ] {
+            let splice = Splice::between(&register(1, old), &register(2, new), 1024).unwrap();
+            assert!(encode(&splice).len() < 1_000, "{} bytes", encode(&splice).len());
         }
     }
 

@@ -3,8 +3,6 @@
 
 #![cfg_attr(fuzzing, no_main)]
 
-use std::fmt::Debug;
-
 use sloop_fuzz::fuzz_target;
 use sloop_wire::message::collection::{Editor, Element, Entries, Entry, Field, MARKER, Member, Scored, encode};
 use sloop_wire::types::Value;
@@ -24,7 +22,7 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 /// Replaces `len` entries from `start` on with `new`.
-fn check<'a, T: Entry<'a> + PartialEq + Debug>(value: &'a Value, start: usize, len: usize, new: T) {
+fn check<'a, T: Entry<'a>>(value: &'a Value, start: usize, len: usize, new: T) {
     let Ok(mut editor) = Editor::<T>::new(Some(value)) else { return };
     let entries = editor.entries();
     let found = entries.get(new.name());

@@ -14,8 +14,8 @@ use crate::random::Random;
 use crate::reply::{Protocol, put_array, put_bulk};
 use crate::strings::{integer, scan_count, scan_cursor};
 
-/// Maximum number of arguments after the key of a collection, and of members that SRANDMEMBER may repeat. It keeps the
-/// time of one command near that which an EXEC may take.
+/// Maximum number of arguments after the key of a collection, and of entries that a command sorts or draws at random.
+/// It keeps the time of one command near that which an EXEC may take.
 pub(crate) const MAX_ARGS: usize = 250_000;
 
 /// Maximum length of the pattern of HSCAN, SSCAN or ZSCAN, which bounds the time for matching a value of any size.

@@ -12,6 +12,7 @@ const COST_FACTOR: u32 = 2;
 /// If there are several tenants, the part of a script's run beyond this time costs more, so that long runs delay under
 /// 1% of the others' requests. A rate limiter needs a few percent of this time.
 const LONG_RUN: Duration = Duration::from_micros(250);
+const LONG_RUN_WITH_COMMANDS: Duration = Duration::from_millis(4);
 const LONG_RUN_COST_FACTOR: u32 = 200;
 
 /// The debt from long runs that is tolerated. One run adds at most half of it, since the machine may have paused.
@@ -59,11 +60,13 @@ impl CpuShares {
         self.command_time > MAX_COMMAND_TIME || self.script_time > MAX_SCRIPT_TIME
     }
 
-    /// Charges a run that has just ended. `script_time` is the part of its CPU time that it has spent in Lua.
-    pub(crate) fn charge(&mut self, now: Duration, tenant: u64, cpu_time: Duration, script_time: Duration) {
+    /// Charges a run that has just ended. For a script, `script_time` is the part that it has spent in Lua.
+    pub(crate) fn charge(&mut self, now: Duration, tenant: u64, cpu_time: Duration, script_time: Option<Duration>) {
+        let (is_script, script_time) = (script_time.is_some(), script_time.unwrap_or_default());
         self.command_time += cpu_time.saturating_sub(script_time);
         self.script_time += script_time;
-        let excess = if tenant != 0 { script_time.saturating_sub(LONG_RUN) } else { Duration::ZERO };
+        let excess = script_time.saturating_sub(LONG_RUN).max(cpu_time.saturating_sub(LONG_RUN_WITH_COMMANDS));
+        let excess = if is_script && tenant != 0 { excess } else { Duration::ZERO };
         let paid_at = self.paid_at.entry(tenant).or_default();
         paid_at.all_runs = paid_at.all_runs.max(now.saturating_sub(cpu_time)) + cpu_time * COST_FACTOR;
         paid_at.long_runs = paid_at.long_runs.max(now) + (excess * LONG_RUN_COST_FACTOR).min(MAX_LONG_RUN_DEBT / 2);
@@ -81,7 +84,7 @@ mod tests {
         let mut shares = CpuShares::default();
         for now in [10, 20, 30].map(|ms| ms * MS) {
             assert!(shares.admit(now, 7, true));
-            shares.charge(now + 5 * MS, 7, 5 * MS, 5 * MS);
+            shares.charge(now + 5 * MS, 7, 5 * MS, Some(5 * MS));
         }
         assert!(
             shares.admit(35 * MS, 8, true) && !shares.admit(500 * MS, 7, true) && shares.admit(1_000 * MS, 7, true)
@@ -94,7 +97,7 @@ mod tests {
         let mut runs = 0;
         for now in (0..1_000).map(|ms| ms * MS) {
             if shares.admit(now, 0, true) {
-                shares.charge(now + MS, 0, MS, MS);
+                shares.charge(now + MS, 0, MS, Some(MS));
                 runs += 1;
             }
         }

@@ -34,7 +34,11 @@ fn split<'a>(text: &'a [u8], separators: &[u8]) -> (&'a [u8], Option<&'a [u8]>) 
 
 /// Parses a score, which must not overflow to infinity or underflow to zero.
 pub(crate) fn parse_score(text: &[u8]) -> Result<f64, Error> {
-    let score = parse(text, Error::NOT_A_FLOAT)?;
+    check_range(text, parse(text, Error::NOT_A_FLOAT)?)
+}
+
+/// Rejects the score that `text` has been parsed to if it has overflowed or underflowed.
+pub(crate) fn check_range(text: &[u8], score: f64) -> Result<f64, Error> {
     let has_digits = || split(text, b"eE").0.iter().any(|byte| matches!(byte, b'1'..=b'9'));
     if (score == 0.0 || score.is_infinite()) && has_digits() { Err(Error::NOT_A_FLOAT) } else { Ok(score) }
 }

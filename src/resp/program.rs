@@ -195,7 +195,7 @@ impl Run<'_, '_> {
         let started_at = cpu_time();
         let result = work(self, started_at);
         let elapsed = cpu_time().saturating_sub(started_at);
-        let script_time = if is_script { elapsed.saturating_sub(self.command_time) } else { Duration::ZERO };
+        let script_time = is_script.then(|| elapsed.saturating_sub(self.command_time));
         self.runner.shares.charge(monotonic_time(), self.program.tenant, elapsed, script_time);
         result
     }

@@ -9,6 +9,7 @@ use sloop_wire::types::Value;
 use crate::collections::{MAX_ARGS, Operation, count_from, pop_count, scan, signed_count};
 use crate::error::Error;
 use crate::parser::keyword;
+use crate::random::Random;
 use crate::reply::{Protocol, put_array, put_bulk, put_bulk_or_null, put_integer, put_set};
 
 /// Redis returns a set of up to this many integers in ascending order, on which programs come to rely.
@@ -28,12 +29,10 @@ pub(crate) fn write(out: &mut BytesMut, operation: Operation) -> Result<Option<V
         "sadd" => put_integer(out, editor.set(&Vec::from_iter(args.map(Member)))? as i64),
         "srem" => put_integer(out, editor.remove_named(args)? as i64),
         _ => {
-            let members = editor.entries();
-            let mut popped = at_indices(&members, random.sample(count.unwrap_or(1), members.len()))?;
+            let popped = draw(&editor.entries(), &mut random, count.unwrap_or(1), false)?;
             for slot in &popped {
                 editor.remove(slot.span());
             }
-            random.shuffle(&mut popped);
             if count.is_some() {
                 put_set(out, protocol, popped.len());
                 put_members(out, &popped);
@@ -104,21 +103,11 @@ fn random_members(out: &mut BytesMut, operation: Operation) -> Result<(), Error>
         return Err(Error::SYNTAX);
     }
     let count = args.next().map(signed_count).transpose()?;
-    let members = Members::of(value)?;
-    let (len, wanted) = (members.len(), count.unwrap_or(1).unsigned_abs() as usize);
-    let mut chosen = if count.is_none_or(|count| count >= 0) || len == 0 {
-        at_indices(&members, random.sample(wanted, len))?
-    } else if wanted <= MAX_ARGS {
-        let mut indices = Vec::from_iter((0..wanted).map(|_| random.below(len)));
-        indices.sort_unstable();
-        at_indices(&members, indices)?
-    } else {
-        return Err(Error::unsupported(format!("SRANDMEMBER can repeat members for a count of at most {MAX_ARGS}")));
-    };
+    let wanted = count.unwrap_or(1);
+    let chosen = draw(&Members::of(value)?, &mut random, wanted.unsigned_abs() as usize, wanted < 0)?;
     if chosen.iter().map(|slot| slot.entry.0.len()).sum::<usize>() > MAX_VALUE_BYTES {
         return Err(Error::reply_too_large(MAX_VALUE_BYTES));
     }
-    random.shuffle(&mut chosen);
     if count.is_some() {
         put_array(out, chosen.len());
         put_members(out, &chosen);
@@ -128,17 +117,31 @@ fn random_members(out: &mut BytesMut, operation: Operation) -> Result<(), Error>
     Ok(())
 }
 
-/// Returns the members at `indices`, which must not descend.
-fn at_indices<'a>(
+/// Returns `count` random members in a random order, or all if there are fewer and it may not repeat them.
+fn draw<'a>(
     members: &Members<'a>,
-    indices: impl IntoIterator<Item = usize>,
+    random: &mut Random,
+    count: usize,
+    may_repeat: bool,
 ) -> Result<Vec<Slot<Member<'a>>>, Error> {
-    let (mut rest, mut found) = (members.clone(), Vec::new());
+    let len = members.len();
+    let count = if may_repeat && len > 0 { count } else { count.min(len) };
+    if count > MAX_ARGS {
+        return Err(Error::unsupported(format!("a command can return at most {MAX_ARGS} random members")));
+    }
+    let mut indices = if may_repeat {
+        Vec::from_iter((0..count).map(|_| random.below(len)))
+    } else {
+        Vec::from_iter(random.sample(count, len))
+    };
+    indices.sort_unstable();
+    let (mut rest, mut drawn) = (members.clone(), Vec::with_capacity(count));
     for index in indices {
         rest = rest.split_at(index - rest.span().start.index)?.1;
-        found.extend(rest.clone().next().transpose()?);
+        drawn.extend(rest.clone().next().transpose()?);
     }
-    Ok(found)
+    random.shuffle(&mut drawn);
+    Ok(drawn)
 }
 
 fn put_members(out: &mut BytesMut, slots: &[Slot<Member>]) {

@@ -6,7 +6,7 @@ use sloop_wire::types::Value;
 
 use crate::collections::{MAX_ARGS, Operation};
 use crate::error::Error;
-use crate::float::parse_bound;
+use crate::float::{check_range, parse_bound};
 use crate::parser::keyword;
 use crate::reply::put_bulks;
 use crate::strings::integer;
@@ -57,7 +57,11 @@ fn weigh<'a, T: Entry<'a>>(value: Option<&'a Value>, is_numeric: bool) -> Result
     let mut weighed = Vec::with_capacity(entries.len());
     for slot in entries {
         let member = slot?.entry.name();
-        let score = if is_numeric { parse_bound(member).map_err(not_a_number)? } else { 0.0 };
+        let score = if is_numeric {
+            parse_bound(member).and_then(|score| check_range(member, score)).map_err(not_a_number)?
+        } else {
+            0.0
+        };
         weighed.push(Scored { score, member });
     }
     Ok(weighed)

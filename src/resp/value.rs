@@ -102,7 +102,7 @@ pub(crate) fn encode_owned_string(text: Vec<u8>) -> Result<Value, Error> {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::collection::{Field, encode};
+    use sloop_wire::message::collection::encode;
 
     use super::*;
 
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn string_cannot_pass_for_a_hash() {
-        let hash = encode::<Field>([[b"f", b"v"]]).unwrap().unwrap();
+        let hash = encode([[&b"f"[..], b"v"]]).unwrap().unwrap();
         assert_eq!(decode_string(&hash), Err(Error::WRONG_TYPE));
         for text in [hash.as_bytes(), MARKER, &MARKER.repeat(2), b""] {
             let stored = encode_string(text).unwrap();

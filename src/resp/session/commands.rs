@@ -108,7 +108,7 @@ impl Session {
                 self.run(cx, out, id, args)
             }
             _ => {
-                let checked = self.client.check_queued(id, args, cx.cluster_time);
+                let checked = cx.check_version(id).and_then(|()| self.client.check_queued(id, args, cx.cluster_time));
                 self.queue(cx, out, id, checked, encoded)
             }
         }
@@ -158,6 +158,7 @@ impl Session {
         if matches!(id, CommandId::AUTH | CommandId::HELLO) && !authenticate(cx, id, args.clone())? {
             return Ok(self.on_wrong_password(cx, out));
         }
+        cx.check_version(id)?;
         self.client.tenant = cx.host.tenant();
         let time = self.exec.as_ref().map_or(cx.cluster_time, |exec| exec.planned_at);
         match self.client.command(id, args.clone(), time)? {

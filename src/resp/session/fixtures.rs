@@ -53,7 +53,15 @@ impl Host for TestHost {
 
 pub(super) fn context() -> Context<'static> {
     let ring = Ring::new(16);
-    Context { now: START, cluster_time: WallTime(1), ring, is_throttled: false, is_congested: false, host: &TestHost }
+    Context {
+        now: START,
+        cluster_time: WallTime(1),
+        ring,
+        is_throttled: false,
+        is_congested: false,
+        has_lists: true,
+        host: &TestHost,
+    }
 }
 
 /// Builds the outcome of a read that finds these values.

@@ -1,13 +1,14 @@
 //! What a session needs from the node that runs it.
 
-use sloop_wire::message::{Refusal, Request, ServerError};
+use sloop_wire::message::{EditError, Refusal, Request, ServerError};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Instant, WallTime};
 
 use crate::client::{Credentials, ServerStats};
 use crate::error::Error;
 use crate::scripts::ScriptCache;
-use crate::table::CommandId;
+use crate::table::{CommandId, Kind};
+use crate::value::ValueType;
 
 /// The state of the node during one call of a session.
 #[derive(Clone, Copy)]
@@ -22,6 +23,8 @@ pub struct Context<'a> {
     pub is_throttled: bool,
     /// Whether the tenant has more requests in flight than the node needs to stay busy.
     pub is_congested: bool,
+    /// Whether the cluster version has lists and sets.
+    pub has_lists: bool,
     /// The node's services for this connection.
     pub host: &'a dyn Host,
 }
@@ -78,6 +81,19 @@ impl Context<'_> {
     /// Checks all requests of a command before any of them starts, because a client takes NOPERM to mean that none has.
     pub(super) fn authorize(&self, mut requests: impl Iterator<Item = Request>) -> Result<(), Error> {
         self.host.authorize(&mut requests).map_err(|error| Error::from_server(&error, false))
+    }
+
+    /// Rejects a command on a list or set during an upgrade, since its proposer may take it for a syntax error.
+    #[inline]
+    pub(super) fn check_version(&self, id: CommandId) -> Result<(), Error> {
+        match id.kind() {
+            Kind::Query(ValueType::List | ValueType::Set) | Kind::Rewrite(ValueType::List | ValueType::Set)
+                if !self.has_lists =>
+            {
+                Err(Error::unsupported(EditError::TooManyFields))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Counts a refusal, and returns its error.

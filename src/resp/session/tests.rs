@@ -38,6 +38,18 @@ fn run(session: &mut Session, commands: &[&str], is_throttled: bool) -> (String,
 }
 
 #[test]
+fn lists_and_sets_are_rejected_during_an_upgrade() {
+    let (mut session, cx) = (session(), Context { has_lists: false, ..context() });
+    let (mut input, mut out) = (BytesMut::new(), BytesMut::new());
+    for command in ["RPUSH app:a x", "MULTI", "SCARD app:a", "EXEC"] {
+        put_bulks(&mut input, command.split(' '));
+    }
+    while session.advance(cx, &mut input, &mut out) == Next::Continue {}
+    let replies = String::from_utf8_lossy(&out);
+    assert!(replies.matches("-UNSUPPORTED lists, sets").count() == 2 && replies.contains("-EXECABORT"), "{replies}");
+}
+
+#[test]
 fn large_multi_is_aborted_after_timeout() {
     let mut session = session();
     run(&mut session, &["MULTI", &format!("SET app:a {}", "v".repeat(5_000))], false);

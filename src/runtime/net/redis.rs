@@ -40,6 +40,8 @@ pub struct Context<'a> {
     pub is_throttled: bool,
     /// Whether the tenant has more requests in flight than the worker needs to stay busy.
     pub is_congested: bool,
+    /// Whether the cluster version has lists and sets.
+    pub has_lists: bool,
 }
 
 /// The protocol state of a Redis connection.
@@ -105,8 +107,8 @@ pub(super) struct WorkerHost<'a> {
 impl WorkerHost<'_> {
     #[inline]
     pub(super) fn context(&self) -> sloop_resp::Context<'_> {
-        let Context { now, cluster_time, ring, is_throttled, is_congested, .. } = self.worker;
-        sloop_resp::Context { now, cluster_time, ring, is_throttled, is_congested, host: self }
+        let Context { now, cluster_time, ring, is_throttled, is_congested, has_lists, .. } = self.worker;
+        sloop_resp::Context { now, cluster_time, ring, is_throttled, is_congested, has_lists, host: self }
     }
 
     /// Returns the authorization of a token that the client has just presented. The connection must adopt it.

@@ -6,7 +6,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use sloop_replication::ids::RequestId;
+use sloop_replication::ids::{ClusterVersion, RequestId};
 use sloop_replication::io::Input;
 use sloop_replication::io::arrival::{Arrival, SentAt};
 use sloop_replication::io::tenant::Tenant;
@@ -325,6 +325,7 @@ impl Worker {
             memory_bytes: self.resident_memory.bytes(),
             is_throttled: false,
             is_congested: false,
+            has_lists: self.parts.driver.shard.view().version >= ClusterVersion::SIXTH,
         }
     }
 

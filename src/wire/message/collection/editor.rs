@@ -105,8 +105,9 @@ impl<'a, T: Entry<'a>> Editor<'a, T> {
         for (entry, old) in entries.iter().zip(self.old.get_many(entries.iter().map(T::name))?) {
             let new = pending.remove(entry.name());
             match old {
-                Some(old) if new.is_some() => self.replace(old.span(), new),
-                _ => self.append(new),
+                Some(old) if new.is_some_and(|new| new != old.entry) => self.replace(old.span(), new),
+                Some(_) => {}
+                None => self.append(new),
             }
         }
         Ok(self.len - old_len)

@@ -25,7 +25,7 @@ const MAX_DIGITS: usize = 8;
 const LONG: u8 = u8::MAX;
 
 /// The entry of one kind of collection, which determines its encoding.
-pub trait Entry<'a>: Copy {
+pub trait Entry<'a>: Copy + PartialEq {
     /// Consumes the last entry, in an encoding that can be read backwards.
     const TAKE_LAST: Option<fn(&mut &'a [u8]) -> Option<Self>> = None;
 

@@ -15,7 +15,7 @@ fn decode<'a, T: Entry<'a>>(value: &'a Value) -> Result<Vec<T>, CollectionError>
     Entries::of(Some(value))?.decode()
 }
 
-fn check_golden<'a, T: Entry<'a> + PartialEq + Debug>(entries: &[T], golden: &'a Value) {
+fn check_golden<'a, T: Entry<'a> + Debug>(entries: &[T], golden: &'a Value) {
     assert_eq!(encode(entries.iter().copied()), Ok(Some(golden.clone())));
     assert_eq!(decode::<T>(golden).unwrap(), entries);
 }
@@ -102,11 +102,12 @@ fn lookups_find_only_whole_fields() {
 
 #[test]
 fn set_keeps_positions_and_takes_the_last_value() {
-    let value = encode::<Field>([[b"b", b"0"], [b"x", b"0"], [b"a", b"0"]]).unwrap();
+    let bytes = |field: [&'static str; 2]| field.map(str::as_bytes);
+    let value = encode::<Field>([["b", "0"], ["x", "0"], ["a", "0"]].map(bytes)).unwrap();
     let mut editor = Editor::<Field>::new(value.as_ref()).unwrap();
     assert_eq!(editor.remove_named(["x", "y", "x"].map(str::as_bytes).into_iter()), Ok(1));
     assert_eq!(editor.set(&[[b"z", b"1"], [b"a", b"2"], [b"c", b"3"], [b"z", b"4"], [b"a", b"5"]]), Ok(2));
-    assert_eq!(editor.finish(), encode::<Field>([[b"b", b"0"], [b"a", b"5"], [b"z", b"4"], [b"c", b"3"]]));
+    assert_eq!(editor.finish(), encode([["b", "0"], ["a", "5"], ["z", "4"], ["c", "3"]].map(bytes)));
 }
 
 proptest! {

@@ -205,8 +205,6 @@ const TEMPLATES: &[&str] = &[
     "LRANGE list rank rank",
     "LPOS list field",
     "LPOS list field lpos-option lpos-option",
-    "SORT l sort-option",
-    "SORT_RO s sort-option sort-option",
     "SADD set field",
     "SADD set number number field",
     "SREM set field number",
@@ -448,6 +446,12 @@ impl Generator {
         commands.push(strings(&["EXEC"]));
         for _ in 0..3 {
             commands.extend(self.watched_transaction());
+        }
+        // SORT of Redis 7.0 takes the `errno` of an earlier overflow for its own. Parsing a valid score resets that.
+        for template in ["ZADD none XX 1 a", "SORT l sort-option", "SORT_RO s sort-option sort-option"] {
+            let mut args = Vec::new();
+            self.expand(template, &mut args);
+            commands.push(args);
         }
         if self.one_in(4) {
             commands.extend(self.large_collection());

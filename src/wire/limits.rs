@@ -33,8 +33,11 @@ pub const MAX_FIELDS: usize = 1_000;
 /// Maximum total size of the names and values of those fields, in bytes. A count takes 8 bytes.
 pub const MAX_FIELDS_BYTES: usize = 1024 * 1024;
 
-/// Maximum number of fields of a linearizable key, and in a patch of one. Each write copies them all.
+/// Maximum number of fields in a patch of a linearizable key. The key can have as many as fit into a value.
 pub const MAX_HASH_FIELDS: usize = 1_024;
+
+/// Maximum number of entries in a hash or sorted set that nodes and clients of sloop 0.5.0 can read.
+pub const MAX_SMALL_ENTRIES: usize = 1_024;
 
 /// Maximum number of tests in the condition of a patch. The proposer runs them while its core does nothing else.
 pub const MAX_CONDITION_TESTS: usize = 1_024;

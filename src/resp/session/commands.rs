@@ -108,7 +108,7 @@ impl Session {
                 self.run(cx, out, id, args)
             }
             _ => {
-                let checked = self.client.check_queued(id, args, cx.cluster_time);
+                let checked = cx.check_version(id).and_then(|()| self.client.check_queued(id, args, cx.cluster_time));
                 self.queue(cx, out, id, checked, encoded)
             }
         }
@@ -158,13 +158,17 @@ impl Session {
         if matches!(id, CommandId::AUTH | CommandId::HELLO) && !authenticate(cx, id, args.clone())? {
             return Ok(self.on_wrong_password(cx, out));
         }
+        cx.check_version(id)?;
         self.client.tenant = cx.host.tenant();
         let time = self.exec.as_ref().map_or(cx.cluster_time, |exec| exec.planned_at);
         match self.client.command(id, args.clone(), time)? {
             Command::Reply(reply) => self.reply(cx, out, &reply),
             Command::Key(get, format) if format.is_summary() => self.read_part(get, Target::Reply(format), args),
             Command::Key(request, format) => self.push_grouped(request, Target::Reply(format)),
-            Command::Query(get, query) => self.read_part(get, Target::Query(Box::new(query)), args),
+            Command::Query(get, query) => {
+                let query = Box::new(query.with_random(&mut self.random));
+                self.read_part(get, Target::Query(query), args);
+            }
             Command::MultiKey(requests, gather) => self.start_keys(cx, requests, gather)?,
             Command::Rename(source, target) => self.rename(cx, source, target)?,
             Command::Scan { cursor, count, pattern, value_type } => {

@@ -10,7 +10,7 @@ use super::{Attempt, Context, MAX_HELD_BYTES, Next, Session};
 use crate::reply::put_bulks;
 
 fn session() -> Session {
-    Session::new(1)
+    Session::new(1, 0)
 }
 
 /// Completes the only request that can start, and returns it with the replies.
@@ -35,6 +35,18 @@ fn run(session: &mut Session, commands: &[&str], is_throttled: bool) -> (String,
             next => return (String::from_utf8(out.to_vec()).unwrap(), next),
         }
     }
+}
+
+#[test]
+fn lists_and_sets_are_rejected_during_an_upgrade() {
+    let (mut session, cx) = (session(), Context { has_lists: false, ..context() });
+    let (mut input, mut out) = (BytesMut::new(), BytesMut::new());
+    for command in ["RPUSH app:a x", "MULTI", "SCARD app:a", "EXEC"] {
+        put_bulks(&mut input, command.split(' '));
+    }
+    while session.advance(cx, &mut input, &mut out) == Next::Continue {}
+    let replies = String::from_utf8_lossy(&out);
+    assert!(replies.matches("-UNSUPPORTED lists, sets").count() == 2 && replies.contains("-EXECABORT"), "{replies}");
 }
 
 #[test]

@@ -51,6 +51,7 @@ LOOKUP = 32
 LISTED_VALUES = 64
 # The feature with which a node patches linearizable keys, and knows IF_PRESENT.
 HASHES = 256
+LARGE_HASHES = 4096
 # The feature with which a node has an error of its own for a patch that a lookup has not found.
 NOT_FOUND = 512
 # The feature with which a node serves ranges, tests the fields of a linearizable key, and returns their counts.

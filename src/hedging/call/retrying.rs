@@ -84,7 +84,7 @@ impl Call {
     }
 
     /// Returns whether the last failure is a reason to try another node. A search also passes over a node that cannot
-    /// write, if it has led there, or if the disk has failed during the write. Otherwise that node has tried the others.
+    /// write, if it has led there, or if its disk fails during the write. Otherwise that node has tried the others.
     fn has_node_failed(&self) -> bool {
         let is_unfit =
             self.cause == Cause::Disk && self.is_searching && (self.last_resort.is_some() || self.unknown.is_some());

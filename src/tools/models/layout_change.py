@@ -3,7 +3,8 @@
 It checks that a read after an acknowledged write sees that write, that no node returns to the old layout if any node
 reads from the new one, and that the change always ends. Each weaker rule in MUTANTS must break one of these.
 
-In place of the write, a scenario may have a barrier, which brings a write from a fallback to the replicas.
+In place of the write, a scenario may have a barrier, which brings a write from a fallback to the replicas. Only
+such a scenario has the steps CONFIRM and RESYNC, which serve barriers. To stay small, it has no cancellation.
 
 Gossip may be arbitrarily late: a node can act on any vote that was ever cast, and learns of each removal at any time.
 A removed node keeps running. Left out: other uses of fallbacks, rival layouts, and the data of removed nodes.
@@ -101,9 +102,9 @@ def change_moves(s, state, steps, node):
             yield f"{node} copies {source}", state._replace(copied=state.copied | {(node, source)}, stored=stored)
         if not missing:
             yield enter(step + 1)
-    if step == TRANSFER and all_completed(TRANSFER):
+    if step == TRANSFER and all_completed(TRANSFER) and s.has_barrier:
         yield enter(CONFIRM)
-    if step == RESYNC and all_completed(RESYNC):
+    if step == (RESYNC if s.has_barrier else TRANSFER) and all_completed(step):
         witnesses = participants if s.mutant == "a joining node overrules votes" else voters
         is_overruled = any(has_completed(other, READY) for other in witnesses) and s.mutant != "votes are final"
         if not has_voted(node) or is_overruled:
@@ -113,7 +114,7 @@ def change_moves(s, state, steps, node):
     if step == READ and all_completed(READ):
         yield enter(SWITCHED)
 
-    if WRITE <= step < READY and node in voters and (node, voters) not in state.votes:
+    if step in (WRITE, TRANSFER) and not s.has_barrier and node in voters and (node, voters) not in state.votes:
         yield f"{node} votes to cancel", state._replace(votes=state.votes | {(node, voters)})
     if s.mutant == "one vote is enough":
         is_decided = step < READY and has_voted(node)

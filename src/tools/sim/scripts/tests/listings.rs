@@ -101,7 +101,8 @@ fn listing_leaves_the_value_of_a_failed_write_to_a_get() {
 
 #[test]
 fn reverse_range_merges_replicas_that_have_missed_writes_and_deletes() {
-    for prefix in ["{t}", "={t}"] {
+    // A linearizable key whose delete only one of the replicas has takes a place on the page, until a get has decided.
+    for (prefix, expected) in [("{t}", r#""{t}4"|"{t}3""#), ("={t}", r#""={t}4""#)] {
         check(&format!(
             "cluster linearizable hints=off
 > put {prefix}1 1 at replica1 -> written
@@ -113,7 +114,7 @@ fn reverse_range_merges_replicas_that_have_missed_writes_and_deletes() {
 > delete {prefix}5 at replica1 -> written
 > kill replica1
 > start replica3
-> list {prefix} reverse limit 3 at replica3 -> listed \"{prefix}4\"|\"{prefix}3\""
+> list {prefix} reverse limit 2 at replica3 -> listed {expected}, and more"
         ));
     }
 }

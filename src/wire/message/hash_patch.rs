@@ -1,6 +1,6 @@
 //! Patches of a linearizable key, whose fields are a [`hash`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;

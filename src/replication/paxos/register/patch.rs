@@ -22,6 +22,9 @@ use crate::causality::{OperationResult, Verdict};
 /// the counts of 25,000 adds.
 const MAX_STORED_FIELDS_BYTES: usize = 256 * 1024;
 
+/// The fields that the reply to a patch has, if any.
+type EncodedFields = Option<Arc<[u8]>>;
+
 impl Batch<'_> {
     /// Applies `change`, which is `patch`, unless the condition on its fields does not hold. Its mode must hold.
     /// Returns the verdict, and the encoded fields of the reply.
@@ -30,7 +33,7 @@ impl Batch<'_> {
         change: &Change,
         patch: &HashPatch,
         requested: Option<WallTime>,
-    ) -> Result<(Verdict, Option<Arc<[u8]>>), EditError> {
+    ) -> Result<(Verdict, EncodedFields), EditError> {
         if let Some(found) = patch.unmet_condition(self.value.as_ref())? {
             if found_fields_bytes(&found) > MAX_FOUND_FIELDS_BYTES {
                 return Ok((Verdict::Rejected, None));

@@ -24,10 +24,13 @@ const MAX_DIGITS: usize = 8;
 /// The byte that announces a length of four bytes.
 const LONG: u8 = u8::MAX;
 
+/// A function that consumes an entry.
+pub type Take<'a, T> = fn(&mut &'a [u8]) -> Option<T>;
+
 /// The entry of one kind of collection, which determines its encoding.
 pub trait Entry<'a>: Copy + PartialEq {
     /// Consumes the last entry, in an encoding that can be read backwards.
-    const TAKE_LAST: Option<fn(&mut &'a [u8]) -> Option<Self>> = None;
+    const TAKE_LAST: Option<Take<'a, Self>> = None;
 
     /// Consumes a header, and returns the number of entries. Returns `None` if it is not one of this kind.
     fn take_header(input: &mut &[u8]) -> Option<usize>;
@@ -198,7 +201,7 @@ impl<'a> Element<'a> {
 }
 
 impl<'a> Entry<'a> for Element<'a> {
-    const TAKE_LAST: Option<fn(&mut &'a [u8]) -> Option<Self>> = Some(Element::take_last);
+    const TAKE_LAST: Option<Take<'a, Self>> = Some(Element::take_last);
 
     fn take_header(input: &mut &[u8]) -> Option<usize> {
         take_count(input, b'l')

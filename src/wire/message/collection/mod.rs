@@ -16,4 +16,4 @@ mod tests;
 
 pub use editor::{Editor, encode};
 pub use entries::{CollectionError, Entries, Position, Slot};
-pub use formats::{Element, Entry, Field, MARKER, Member, Scored, is_large_hash, needs_version_6};
+pub use formats::{Element, Entry, Field, MARKER, Member, Scored, Take, is_large_hash, needs_version_6};

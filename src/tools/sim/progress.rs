@@ -173,11 +173,12 @@ impl Outage {
     /// Returns whether the ends of the cut link are the only replicas that are left of some partition.
     fn blocks_reads(&self, world: &World) -> bool {
         let Some((ends, view)) = self.cut.zip(views(world).next()) else { return false };
-        let is_faulty = |node| {
-            let index = world.cluster.env.index_of(node);
-            index.is_some_and(|index| ends.contains(&index) || self.dead.contains(&index))
-        };
-        (0..view.layout.partitions()).any(|partition| view.layout.replicas(Partition(partition)).all(is_faulty))
+        (0..view.layout.partitions()).any(|partition| {
+            let replicas = view.layout.replicas(Partition(partition));
+            let indexes = replicas.filter_map(|node| world.cluster.env.index_of(node));
+            let live = Vec::from_iter(indexes.filter(|index| !self.dead.contains(index)));
+            live.len() == ends.len() && live.iter().all(|index| ends.contains(index))
+        })
     }
 
     /// Returns whether one end of the cut link has to copy a partition from the other.

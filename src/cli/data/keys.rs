@@ -15,7 +15,7 @@ use crate::format::{decode_argument, key_fields, prefix, shell_quote};
 use crate::options::ClientArgs;
 use crate::terminal::escape;
 
-/// List all keys that have a value, or a range of those under a hash tag. What is not plain text is escaped.
+/// List the keys that have a value, or a range under a hash tag. What is not plain text is escaped.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "keys", help_triggers("-h", "--help"))]
 pub(crate) struct Keys {

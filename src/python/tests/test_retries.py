@@ -75,8 +75,9 @@ def test_combined_writes_apply_once(proxied, proxy, key):
 
 
 def test_failed_write_says_whether_it_may_take_effect(proxied, proxy, key):
-    for code, text in [(201, "may still take effect"), (101, "nothing was written")]:
-        proxy.faults.append(Fault(False, code))
+    # A write under which a disk fails is repeated.
+    for code, attempts, text in [(201, 2, "may still take effect"), (101, 1, "nothing was written")]:
+        proxy.faults.extend(Fault(False, code) for _ in range(attempts))
         with pytest.raises(sloop.ServerError, match=text):
             proxied.put(key, "1")
 

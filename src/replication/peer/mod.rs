@@ -518,6 +518,15 @@ impl Pull {
 }
 
 impl PeerRequest {
+    /// Returns the rejection of a request that has expired before it was started. A timeout would tell the forwarder of
+    /// a patch that it may have run.
+    pub fn expiry_rejection(&self) -> Rejection {
+        match self {
+            PeerRequest::Forward(request) if matches!(**request, Request::Patch(_)) => Rejection::NoData,
+            _ => Rejection::Timeout,
+        }
+    }
+
     /// Creates a request for [`Merge::new`].
     pub fn merge(key: &Key, versions: &Arc<VersionSet>, hint_for: Option<NodeId>) -> PeerRequest {
         PeerRequest::Merge(Merge::new(key, versions, hint_for))

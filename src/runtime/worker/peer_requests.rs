@@ -16,7 +16,7 @@ use sloop_replication::io::{Input, SenderState};
 use sloop_replication::limits::MAX_PENDING_WRITE_BYTES;
 use sloop_replication::peer::{PeerRequest, PeerResponse, Rejection, RpcError, peer_request_bytes};
 use sloop_wire::frame::CorrelationId;
-use sloop_wire::message::{Refusal, Reply, Request, ServerError};
+use sloop_wire::message::{Refusal, Reply, ServerError};
 use sloop_wire::timeouts::LINK_CHECK_INTERVAL;
 use sloop_wire::types::{CoreId, Instant};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
@@ -80,15 +80,6 @@ fn is_edit_result(response: &PeerResponse) -> bool {
     matches!(response, PeerResponse::Outcome(outcome) if matches!(**outcome, Ok(Reply::Edit(_) | Reply::Group(_))))
 }
 
-/// Returns the rejection of a request that has expired before it was started. A timeout would tell the forwarder of a
-/// patch that it may have run.
-fn expiry_rejection(request: &PeerRequest) -> Rejection {
-    match request {
-        PeerRequest::Forward(request) if matches!(**request, Request::Patch(_)) => Rejection::NoData,
-        _ => Rejection::Timeout,
-    }
-}
-
 impl Worker {
     pub(super) fn on_peer_request(&mut self, connection: &Rc<Connection>, id: CorrelationId, envelope: PeerEnvelope) {
         let PeerEnvelope { sender, timeout_ms, request } = envelope;
@@ -105,13 +96,13 @@ impl Worker {
         if let PeerRequest::Forward(forwarded) = &request
             && connection.check_abandoned(forwarded, Duration::ZERO).is_err()
         {
-            return self.reject(reply_to, expiry_rejection(&request));
+            return self.reject(reply_to, request.expiry_rejection());
         }
         let arrival =
             Arrival::of_peer_request(now, &request, timeout_ms, |request| connection.queueing_delay(now, request));
         let core = self.parts.cores.core_of(partition);
         if arrival.has_expired(now, &request) {
-            self.reject(reply_to, expiry_rejection(&request));
+            self.reject(reply_to, request.expiry_rejection());
         } else if core == self.parts.id {
             let ticket = self.inbound_peers.insert(Origin::Direct(reply_to));
             self.feed_shard(Input::PeerRequest { ticket, sender, request, arrival });
@@ -172,7 +163,7 @@ impl Worker {
         if self.phase != Phase::Serving {
             self.respond(ticket, PeerResponse::Rejected(Rejection::ShuttingDown));
         } else if arrival.has_expired(self.now.instant, &request) {
-            self.respond(ticket, PeerResponse::Rejected(expiry_rejection(&request)));
+            self.respond(ticket, PeerResponse::Rejected(request.expiry_rejection()));
         } else {
             self.feed_shard(Input::PeerRequest { ticket, sender, request, arrival });
         }

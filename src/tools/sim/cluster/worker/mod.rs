@@ -19,7 +19,7 @@ use sloop_replication::io::ingest::Run;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::io::{Append, Effect, Effects, Input, LoadMode, Mutation, Scan, SenderState};
 use sloop_replication::limits::LATENCY_OBJECTIVE;
-use sloop_replication::peer::{PeerRequest, PeerResponse, Rejection, RpcError, Traffic};
+use sloop_replication::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
 use sloop_replication::ring::ChangeStep;
 use sloop_replication::shard::Shard;
 use sloop_store::driver::{BUSY_TICK, IDLE_TICK, is_load_sampled, peer_timeout_ms};
@@ -325,7 +325,7 @@ impl SimWorker {
         let delay = |request: &Request| self.queueing_delay(RequestSource::Peer(reply_to.addr), request, env);
         let arrival = Arrival::of_peer_request(now, &request, timeout_ms, delay);
         if arrival.has_expired(now, &request) {
-            self.respond(ticket, &PeerResponse::Rejected(Rejection::Timeout), env);
+            self.respond(ticket, &PeerResponse::Rejected(request.expiry_rejection()), env);
         } else {
             self.feed(Input::PeerRequest { ticket, sender, request, arrival }, env);
         }

@@ -44,15 +44,17 @@ mod tests;
 struct Manual;
 
 pub use sloop_wire::message::{
-    Condition, ConditionField, ContextError, EditError, EditResult, Literal, NodeInfo, OperationNumber, Precondition,
+    Condition, ConditionField, ContextError, EditError, EditResult, NodeInfo, OperationNumber, Precondition,
     QuorumReport, ServerError, Sibling, VersionLimit, WriteMode, WriteResult,
 };
 #[doc(hidden)]
-pub use sloop_wire::message::{VersionInfo, VersionList};
+pub use sloop_wire::message::{Literal, VersionInfo, VersionList};
 pub use sloop_wire::pager::{Cursor, CursorError};
 pub use sloop_wire::quorum::LOCAL_QUORUM;
 pub use sloop_wire::request::RequestTooLarge;
-pub use sloop_wire::types::{ClusterId, CoreId, Dot, Key, LengthError, OperationId, Value, WallTime};
+#[doc(hidden)]
+pub use sloop_wire::types::CoreId;
+pub use sloop_wire::types::{ClusterId, Dot, Key, LengthError, OperationId, Value, WallTime};
 
 pub use self::changes::{ChangePage, Changes};
 pub use self::client::Client;

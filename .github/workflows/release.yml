@@ -18,7 +18,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     # The binary needs the glibc that it was built with, so this is the oldest supported distribution.
     container: rust:1-bookworm
-    timeout-minutes: 60
+    timeout-minutes: 90
     strategy:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
@@ -26,6 +26,7 @@ jobs:
       - uses: actions/checkout@v7
       - run: git config --global --add safe.directory "$PWD"
       - run: apt-get update && apt-get install --yes --no-install-recommends debhelper jq
+      - run: rustup component add llvm-tools
       - run: systemd/package/build
       - name: Check that the tag is the version
         run: ls "target/dist/sloop-${GITHUB_REF_NAME#v}-$(uname -m)-linux.tar.gz"

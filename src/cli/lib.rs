@@ -46,7 +46,7 @@ use sloop_control::descriptors::raise_descriptor_limit;
 use self::command::{CliError, CommandOutput, print_stdout};
 use self::options::{AdminArgs, ClientArgs, WithGlobalArgs};
 
-/// sloop: a Dynamo-style, always-writable key-value store.
+/// sloop: a Dynamo-style, replicated key-value store.
 #[derive(FromArgs, Debug)]
 #[argh(help_triggers("-h", "--help"))]
 struct Sloop {

@@ -1,5 +1,5 @@
 //! Locks with a lease and a fencing token, built from conditional writes of a linearizable key.
-//! docs/concepts/linearizable.md specifies the writes, which all clients share.
+//! docs/internals/locks.md specifies the writes, which all clients share.
 
 use std::future::pending;
 use std::sync::LazyLock;

@@ -1,4 +1,4 @@
-// Package sloop is a client for sloop, an always-writable key-value store. It talks to the nodes over HTTP, and fails
+// Package sloop is a client for sloop, a replicated key-value store. It talks to the nodes over HTTP, and fails
 // over between them.
 //
 // Keys are strings of any bytes. A key that starts with "=" is linearizable, which conditions, [Client.Add],

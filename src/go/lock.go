@@ -139,7 +139,7 @@ func (l *Lock) keep() {
 	}
 }
 
-// lease makes the writes of one acquisition, by the protocol in docs/concepts/linearizable.md. They share a writer, so
+// lease makes the writes of one acquisition, by the protocol in docs/internals/locks.md. They share a writer, so
 // one with an unknown outcome cannot overtake the next.
 type lease struct {
 	client *Client

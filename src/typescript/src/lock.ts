@@ -1,4 +1,4 @@
-/** The lock protocol of docs/concepts/linearizable.md, which all clients share. */
+/** The lock protocol of docs/internals/locks.md, which all clients share. */
 
 import { randomUUID } from 'node:crypto'
 import { hostname } from 'node:os'

@@ -1,4 +1,4 @@
-"""A client for sloop, an always-writable key-value store.
+"""A client for sloop, a replicated key-value store.
 
     import sloop
 

@@ -1,4 +1,4 @@
-"""The lock protocol of docs/concepts/linearizable.md, which `Lock` and `AsyncLock` share with all other clients."""
+"""The lock protocol of docs/internals/locks.md, which `Lock` and `AsyncLock` share with all other clients."""
 
 import contextlib
 import math

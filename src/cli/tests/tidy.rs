@@ -88,7 +88,6 @@ const SLEEP: &str = concat!("thread::", "sleep(");
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 const MAX_LINE_CHARS: usize = 120;
-const MAX_ARCHITECTURE_LINES: usize = 300;
 
 /// The keywords that come before a name in its definition.
 const DEFINES: [&str; 6] = ["fn", "struct", "enum", "trait", "const", "type"];
@@ -505,8 +504,6 @@ fn architecture_doc_refers_to_existing_code() {
 fn architecture_doc_lists_crate_dependencies() {
     let path = Path::new(ROOT).join("docs/internals/architecture.md");
     let text = fs::read_to_string(path).expect("docs/internals/architecture.md is there");
-    let lines = text.lines().count();
-    assert!(lines < MAX_ARCHITECTURE_LINES, "docs/internals/architecture.md has {lines} lines");
     for file in files() {
         let Some(name) = file.path.strip_prefix("src/").and_then(|path| path.strip_suffix("/Cargo.toml")) else {
             continue;

@@ -3,50 +3,37 @@
 import itertools
 import json
 import os
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Iterator
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-import sloop
-from harness import LIMIT, run_examples
 from launcher import Node
-
-type Step = Callable[[], Any]
-type Fault = Callable[[Step], Any]
+from recipes import CRASHES, Recipe, Step, load
 
 # Enough for two checkouts, for one, and for none because the second item is short.
 STOCKS = [(4, 2), (2, 1), (2, 0)]
 QUANTITIES = (2, 1)
 
 
-class Crash(BaseException):
-    """The end of a process, which the recipe cannot catch."""
-
-
 @pytest.fixture(scope="module")
 def recipe(node: Node) -> Iterator[dict[str, Any]]:
-    with pytest.MonkeyPatch.context() as patch, sloop.Client(node.ip, timeout=LIMIT) as client:
-        patch.setattr(sloop, "Client", lambda _: client)
-        yield run_examples("docs/checkout.md") | {"real_client": client}
+    yield from load("docs/checkout.md", node)
 
 
-class Shop:
-    """New items and one order. A step is a get, a patch or a call of `fulfil`."""
+class Shop(Recipe):
+    """New items and one order. A call of `fulfil` is a step too."""
 
     def __init__(self, recipe: dict[str, Any], stock: tuple[int, int]) -> None:
-        self.client, self.scope = recipe["real_client"], recipe["check_out"].__globals__
+        self.fulfilled: set[str] = set()
+        super().__init__(recipe, fulfil=self.fulfilled.add)
         # The hash tag saves the recovery from scanning all partitions.
         self.prefix = f"=item:{{{os.urandom(8).hex()}}}"
         self.order = f"=order of {self.prefix}"
         self.stock = {f"{self.prefix}{index}": left for index, left in enumerate(stock)}
         self.cart = dict(zip(self.stock, QUANTITIES, strict=True))
-        self.fulfilled: set[str] = set()
         self.answers: set[bool] = set()
-        self.late: list[Step] = []
         for item, left in self.stock.items():
             self.client.patch(item, set={"left": str(left)})
 
@@ -55,37 +42,6 @@ class Shop:
 
     def recover(self, min_age: int = 0) -> None:
         self.scope["recover"](self.prefix, min_age)
-
-    def run(self, process: Callable[[], None], at: int = -1, fault: Fault | None = None) -> bool:
-        """Runs a process with a fault in place of one step. Returns whether it has reached that step."""
-        steps = itertools.count()
-
-        def as_step(function: Callable[..., Any]) -> Callable[..., Any]:
-            def step(*arguments: Any, **keywords: Any) -> Any:
-                perform = partial(function, *arguments, **keywords)
-                return fault(perform) if next(steps) == at and fault else perform()
-
-            return step
-
-        client = SimpleNamespace(get=as_step(self.client.get), patch=as_step(self.client.patch))
-        client.entries = self.client.entries
-        with pytest.MonkeyPatch.context() as patch, suppress(Crash):
-            patch.setitem(self.scope, "client", client)
-            patch.setitem(self.scope, "fulfil", as_step(self.fulfilled.add))
-            process()
-        return next(steps) > at
-
-    def crash_before(self, step: Step) -> None:
-        raise Crash
-
-    def crash_after(self, step: Step) -> None:
-        with suppress(sloop.PreconditionFailed):
-            step()
-        raise Crash
-
-    def crash_and_arrive_late(self, step: Step) -> None:
-        self.late.append(step)
-        raise Crash
 
     def pause_for_recovery(self, step: Step) -> Any:
         self.run(self.recover)
@@ -98,10 +54,7 @@ class Shop:
     def audit(self) -> bytes | None:
         """Recovers, checks the books, and returns the state of the order."""
         self.run(self.recover)
-        for step in self.late:
-            with suppress(sloop.PreconditionFailed):
-                step()
-        self.late.clear()
+        self.deliver_late_steps()
         self.run(self.recover)
         order = self.client.get(self.order).fields
         is_placed = order.get(b"state") == b"placed"
@@ -114,7 +67,7 @@ class Shop:
         return order.get(b"state")
 
 
-FAULTS = ["crash_before", "crash_after", "crash_and_arrive_late", "pause_for_recovery", "pause_for_second_submission"]
+FAULTS = [*CRASHES, "pause_for_recovery", "pause_for_second_submission"]
 
 
 @pytest.mark.parametrize("stock", STOCKS)

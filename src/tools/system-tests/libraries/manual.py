@@ -80,7 +80,11 @@ class Procedures(unittest.TestCase):
         original.flushall()
         move_out = snippet("Moving data", "python").replace("6379", str(REDIS_PORT))
         move_out = move_out.replace("Redis(", f"Redis({HOST!r}, password={self.cluster.token!r}, ")
-        self.output(sys.executable, "-c", move_out)
+        # The first run crashes just before it would set an expiry.
+        self.output(sys.executable, "-c", move_out.replace("target.pexpireat(key, expires_at)", "raise SystemExit"))
+        self.assertLessEqual(contents(original).items(), expected.items())
+        for _ in range(2):
+            self.output(sys.executable, "-c", move_out)
         self.assertEqual(contents(original), expected)
 
     def test_dump_and_backup_restore_every_type(self):

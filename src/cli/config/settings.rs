@@ -91,7 +91,7 @@ pub(crate) const SETTINGS: [Setting; 47] = [
     setting("io_backend", Text(|config| config.io_backend.map_or(text("auto"), text)))
         .help("io_uring, blocking, or auto to use io_uring where it is available (default: auto)"),
     setting("memory", Text(|config| text(format_bytes(config.memory))))
-        .help("total budget for caches, memtables, the LSM tree and queues (default: 2GiB, or half of RAM if less)"),
+        .help("limit for caches and buffers (default: 2GiB, or 192MiB per core if more, but at most half of RAM)"),
     setting("token", Secret)
         .help("token with all permissions; prefer --token-file, because other users can see command lines"),
     setting("token_file", Secret).help("file containing the token"),

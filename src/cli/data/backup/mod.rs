@@ -70,7 +70,8 @@ struct Create {
     /// new file for the backup, or - for standard output; with --retain, the directory for all backups
     #[argh(positional, from_str_fn(parse_path))]
     path: PathBuf,
-    /// write to a file named after the current time, verify it, and then delete all but this many of the cluster's
+    /// write to a file named after the current time, verify it, and then delete this cluster's older backups in the
+    /// directory, so that this many remain
     #[argh(option, from_str_fn(parse_count))]
     retain: Option<NonZeroUsize>,
     /// save only the changes since this backup, in the same directory; with --retain, the directory means its newest,

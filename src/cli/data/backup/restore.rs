@@ -27,7 +27,8 @@ const EXTRA: &str = "that the backup does not have";
 
 pub(super) type Restore = WithGlobalArgs<LoadArgs, RestoreCommand>;
 
-/// Restore a backup into a running cluster. Each key in the backup is set to exactly its saved values, in one step.
+/// Restore a backup into a running cluster. Each key in the backup is set to its saved values in one step, but a
+/// concurrent write can survive as a sibling.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "restore", help_triggers("-h", "--help"))]
 pub(super) struct RestoreCommand {

@@ -1,4 +1,4 @@
-//! `sloop import`, which is `sloop load` with readers for Redis, DynamoDB exports, CSV and JSON Lines.
+//! `sloop import`, which is `sloop load` with readers for Redis, DynamoDB exports, CSV and JSON.
 //!
 //! It reads the source twice. The first pass writes nothing, and finds malformed input, the keys that sloop cannot
 //! hold, and those that the import would delete. The second hands each key to the loader, which writes its value
@@ -43,8 +43,8 @@ use super::run::{CommandResult, run};
 use crate::command::{CliError, CommandOutput, block_on, print_stderr};
 use crate::options::{ClientArgs, parse_path};
 
-/// Import from Redis, DynamoDB, CSV or JSON Lines. Nothing is written until the whole source has been checked. To
-/// resume an import, repeat the command.
+/// Import from Redis, DynamoDB, CSV or JSON (lines or an array). Nothing is written until the whole source has been
+/// checked. To resume an import, repeat the command.
 #[derive(FromArgs)]
 #[argh(subcommand, name = "import", help_triggers("-h", "--help"))]
 pub(crate) struct Import {

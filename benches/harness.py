@@ -79,11 +79,11 @@ def prepare(options: argparse.Namespace) -> None:
         signal.signal(number, interrupt)
 
 
-def main(name, options, measure, report):
+def main(name, options, measure, report, has_plots=True):
     """Calls `measure(workspace, options, results)` and then `report(results)`, and cleans up however they end."""
     if sys.version_info < (3, 15):
         sys.exit(f"this script needs Python 3.15 or later, but this is {platform.python_version()}")
-    if not importlib.util.find_spec("matplotlib"):
+    if has_plots and not importlib.util.find_spec("matplotlib"):
         sys.exit("the plots need matplotlib: install it with pip")
     results = Results(options.output / f"{name}.json")
     options.rounds = options.rounds or (1 if options.quick else 3)
@@ -95,7 +95,7 @@ def main(name, options, measure, report):
             results.start(options)
             measure(workspace, options, results)
     report(results)
-    print(f"\nThe raw results are in {results.path}, with the plots next to them.")
+    print(f"\nThe raw results are in {results.path}{', with the plots next to them' if has_plots else ''}.")
     if failed := sum(run.get("failed", 0) for run in results.runs):
         sys.exit(f"{failed} operations failed, so these results are not valid")
 

@@ -71,6 +71,42 @@ def fill_sorted_set(members: int) -> Callable[[str], Command]:
     return lambda key: ["ZADD", key, *(word for i in range(members) for word in (str(i), f"member{i}"))]
 
 
+def fill_with(command: str, elements: int) -> Callable[[str], Command]:
+    return lambda key: [command, key, *(f"member{i}" for i in range(elements))]
+
+
+def collection_loads(elements: int) -> dict[str, Load]:
+    """Returns loads that read or change one element at a time, and keep each collection at its size."""
+
+    def pick(i: int) -> int:
+        return i * 7717 % elements
+
+    hashes, sorted_sets = fill_hash(elements), fill_sorted_set(elements)
+    lists, sets = fill_with("RPUSH", elements), fill_with("SADD", elements)
+    table: dict[str, tuple[Callable[[str], Command], Step]] = {
+        "hash-get": (hashes, lambda key, i: [["HGET", key, f"field{pick(i)}"]]),
+        "hash-set": (hashes, lambda key, i: [["HSET", key, f"field{pick(i)}", f"new{i:017}"]]),
+        "list-index": (lists, lambda key, i: [["LINDEX", key, pick(i)]]),
+        "list-range": (lists, lambda key, i: [["LRANGE", key, -10, -1]]),
+        "list-queue": (lists, lambda key, i: [["LPOP", key] if i % 2 else ["RPUSH", key, f"new{i}"]]),
+        "set-member": (sets, lambda key, i: [["SISMEMBER", key, f"member{pick(i)}"]]),
+        "set-change": (sets, lambda key, i: [["SREM" if i % 2 else "SADD", key, f"new{i // 2}"]]),
+        "zset-score": (sorted_sets, lambda key, i: [["ZSCORE", key, f"member{pick(i)}"]]),
+        "zset-change": (sorted_sets, lambda key, i: [["ZINCRBY", key, 3, f"member{pick(i)}"]]),
+    }
+    # Without pipelining, no two commands can share the cost of reading or writing their key.
+    return {name: Load(step, count=400, depth=1, keys=1, fill=fill) for name, (fill, step) in table.items()}
+
+
+def collection_rows() -> Iterator[Row]:
+    small_loads, large_loads = collection_loads(100), collection_loads(10_000)
+    for name in small_loads:
+        small = against_redis(f"collection/{name}/small", small_loads[name])
+        large = against_redis(f"collection/{name}/large", large_loads[name])
+        small = replace(small, job=replace(small.job, name="100 elements"))
+        yield from (small, large, Row(f"collection/{name}/growth", large.job, small.job))
+
+
 def sized_rows(size: str, elements: int, count: int) -> Iterator[Row]:
     """Yields the rows for strings of 100 bytes per element, and for hashes and sorted sets."""
 
@@ -122,7 +158,16 @@ def memory_of(server: Callable[[Servers], Nodes | Redis], seconds: int, servers:
     return session_memory(server(servers), 0.2 if servers.is_quick else seconds)
 
 
+def idle(server: Callable[[Servers], Nodes | Redis], servers: Servers) -> float:
+    """Returns the CPU milliseconds per second of servers without requests."""
+    cluster, seconds = server(servers).cluster, 0.2 if servers.is_quick else 3
+    before = cluster.settle(10)
+    time.sleep(seconds)
+    return (cluster.cpu_seconds() - before) * 1000 / seconds
+
+
 ROWS = [
+    against_redis("pipeline", Load(lambda key, i: [["SET", key, f"{i:0100}"]], 20_000, depth=1000, keys=1000)),
     on_one_key("incr", 1000, lambda key, i: [["INCR", key]]),
     on_one_key("hset", 100, lambda key, i: [["HSET", key, f"field{i}", f"value{i}"]]),
     on_one_key("zadd", 100, lambda key, i: [["ZADD", key, i, f"member{i}"]]),
@@ -139,6 +184,19 @@ ROWS = [
         unit="MiB",
         rounds=1,
     ),
+    Row(
+        "idle",
+        Job("sloop", partial(idle, Servers.nodes)),
+        Job("Redis", partial(idle, lambda servers: servers.redis)),
+        unit="ms",
+    ),
     *sized_rows("small", elements=5, count=2000),
     *sized_rows("large", elements=1000, count=500),
+    against_redis(
+        "expire/huge/redis",
+        Load(
+            lambda key, i: [["EXPIRE", key, 600 + i]], 200, depth=1, keys=1, fill=lambda key: ["SET", key, bytes(10**7)]
+        ),
+    ),
+    *collection_rows(),
 ]

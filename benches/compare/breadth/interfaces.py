@@ -2,12 +2,13 @@
 
 import json
 from base64 import b64decode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any, cast
 from urllib.parse import urlencode
 
 import dumps
-from rows import expect
+from rows import WrongResult, expect
 from servers import Nodes, prefix_of
 
 import resp
@@ -16,6 +17,9 @@ import resp
 Content = bytes | dict[str, str] | None
 # The number of keys in a pipeline or batch.
 BATCH_KEYS = 100
+TAKE_SCRIPT = """if tonumber(redis.call('HGET', KEYS[1], ARGV[1])) >= 1 then
+    return redis.call('HINCRBY', KEYS[1], ARGV[1], -1)
+end"""
 
 
 def batches(keys: list[str]) -> Iterator[list[str]]:
@@ -42,6 +46,10 @@ class Python:
 
     def count(self, key: str, name: str) -> None:
         self.client.patch(key, add={name: 1})
+
+    def take(self, key: str, name: str) -> None:
+        """Decrements a field on the condition that it is positive."""
+        self.client.patch(key, if_fields={name: {">=": 1}}, add={name: -1})
 
     def get_fields(self, key: str) -> Content:
         entry = self.client.get(key)
@@ -81,6 +89,10 @@ class Python:
     def list_keys(self, prefix: str) -> list[str]:
         return [key.decode() for key in self.client.list(prefix)]
 
+    def last(self, prefix: str, limit: int) -> list[Content]:
+        """Returns the values of the highest keys, in descending order of their keys."""
+        return [entry.value for _, entry in self.client.entries(prefix, reverse=True, limit=limit)]
+
     def changes(self, prefix: str, cursor: str) -> dict[str, Content]:
         pages = self.client.changes(prefix, cursor, follow=False)
         return {key.decode(): entry.value if entry else None for page in pages for key, entry in page}
@@ -112,6 +124,9 @@ class Http:
     def count(self, key: str, name: str) -> None:
         self._send("PATCH", f"/kv/{key}", json.dumps({"add": {name: 1}}).encode())
 
+    def take(self, key: str, name: str) -> None:
+        self._send("PATCH", f"/kv/{key}", json.dumps({"if": {name: {">=": 1}}, "add": {name: -1}}).encode())
+
     def get_fields(self, key: str) -> Content:
         return dict(self._send("GET", f"/kv/{key}")["fields"])
 
@@ -134,6 +149,10 @@ class Http:
             if page["next"] is None:
                 return keys
             query["cursor"] = page["next"]
+
+    def last(self, prefix: str, limit: int) -> list[Content]:
+        query = urlencode({"prefix": prefix, "reverse": "true", "limit": limit, "values": "true"})
+        return [b64decode(entry["valueBase64"]) for entry in self._send("GET", f"/kv/?{query}")["keys"]]
 
     def changes(self, prefix: str, cursor: str) -> dict[str, Content]:
         keys, query = set(), {"prefix": prefix, "cursor": cursor}
@@ -164,6 +183,9 @@ class Cli:
     def count(self, key: str, name: str) -> None:
         self.run("patch", key, "--add", f"{name}=1")
 
+    def take(self, key: str, name: str) -> None:
+        self.run("patch", key, "--if", json.dumps({name: {">=": 1}}), "--add", f"{name}=-1")
+
     def get_fields(self, key: str) -> Content:
         return dict(line.split("=", 1) for line in self.run("get", key).decode().splitlines())
 
@@ -185,9 +207,63 @@ class Cli:
     def list_keys(self, prefix: str) -> list[str]:
         return self.run("keys", "--prefix", prefix).decode().splitlines()
 
+    def last(self, prefix: str, limit: int) -> list[Content]:
+        lines = self.run("keys", "--prefix", prefix, "--reverse", "--limit", limit, "--values").splitlines()
+        return [line.split(b"\t")[1] for line in lines]
+
     def changes(self, prefix: str, cursor: str) -> dict[str, Content]:
         (file := self.path / "cursor").write_text(cursor)
         return dict(dumps.decode(self.run("changes", "--prefix", prefix, "--cursor-file", file)))
+
+
+class Driver:
+    """The Go or TypeScript client, in a process that drivers/ implements. Keys and values must be text.
+
+    It has the methods of `Python` except `put_many` and `delete_many`. Use `call_each` for those that take one key.
+    """
+
+    def __init__(self, language: str, nodes: Nodes) -> None:
+        self._process = nodes.driver(language)
+        # The client's CPU time for the calls so far, without that for talking to this process.
+        self.microseconds = 0
+
+    def call(self, method: str, calls: Iterable[Sequence[object]]) -> list[Any]:
+        """Calls a method once for each sequence of arguments, and returns the results."""
+        requests, responses = self._process.stdin, self._process.stdout
+        assert requests and responses
+        texts = [[it.decode() if isinstance(it, bytes) else str(it) for it in arguments] for arguments in calls]
+        requests.write(json.dumps({"method": method, "calls": texts}).encode() + b"\n")
+        requests.flush()
+        if not (line := responses.readline()):
+            raise WrongResult(f"the client has exited with status {self._process.wait()}")
+        response = json.loads(line)
+        self.microseconds += response["microseconds"]
+        results: list[Any] = response["results"]
+        if method == "get":
+            return [value.encode() for value in results]
+        if method == "last":
+            return [[value.encode() for value in page] for page in results]
+        return results
+
+    def get_many(self, keys: list[str]) -> list[Content]:
+        values = {key: value for batch in self.call("get_many", batches(keys)) for key, value in batch.items()}
+        return [values[key].encode() for key in keys]
+
+    def list_keys(self, prefix: str) -> list[str]:
+        return list(self.call("list_keys", [[prefix]])[0])
+
+    def changes(self, prefix: str, cursor: str) -> dict[str, Content]:
+        return {key: value.encode() for key, value in self.call("changes", [[prefix, cursor]])[0].items()}
+
+
+DRIVERS: dict[str, Callable[[Nodes], Driver]] = {it: partial(Driver, it) for it in ("go", "typescript")}
+
+
+def call_each(interface: object, method: str, keys: list[str], *arguments: object) -> list[Any]:
+    """Calls a method of an interface for one key after another, and returns the results."""
+    if isinstance(interface, Driver):
+        return interface.call(method, [(key, *arguments) for key in keys])
+    return [getattr(interface, method)(key, *arguments) for key in keys]
 
 
 class Redis:
@@ -210,6 +286,9 @@ class Redis:
 
     def count(self, key: str, name: str) -> None:
         self.client.call("HINCRBY", key, name, 1)
+
+    def take(self, key: str, name: str) -> None:
+        self.client.call("EVAL", TAKE_SCRIPT, 1, key, name)
 
     def get_fields(self, key: str) -> Content:
         words = [word.decode() for word in cast(list[bytes], self.client.call("HGETALL", key))]

@@ -4,9 +4,10 @@
     benches/run breadth
     benches/run breadth lua put/large http
 
-It needs `redis-server`. A name selects the rows that have all of its parts, so `http` selects every row of that
-interface. A figure is the CPU time per key or command of three nodes, or of Redis with two replicas, and of the `sloop`
-command or Python client if the row is about those. It is the median of rounds that alternate with the floor's.
+It needs `redis-server`, and `go` and `node` for the rows of those clients. A name selects the rows that have all of its
+parts, so `http` selects every row of that interface. A figure is the CPU time per key, command or page of three nodes,
+or of Redis with two replicas, and of the `sloop` command or a client if the row is about those. It is the median of
+rounds that alternate with the floor's.
 
 The exit status is 1 if a result is wrong, or if a row misses its goal without `--quick`.
 """
@@ -26,6 +27,7 @@ sys.dont_write_bytecode = True
 
 import commands  # noqa: E402
 import operations  # noqa: E402
+import ranges  # noqa: E402
 import stores  # noqa: E402
 from rows import Job, Row, WrongResult  # noqa: E402
 from servers import Servers  # noqa: E402
@@ -34,8 +36,8 @@ import harness  # noqa: E402
 import resp  # noqa: E402
 import sloop  # noqa: E402
 
-ROWS = [*commands.ROWS, *stores.ROWS, *operations.ROWS]
-LINE = "{:<26}{:>10}{:>10} {:<4}{:>7}{:>6}  {}"
+ROWS = [*commands.ROWS, *stores.ROWS, *operations.ROWS, *ranges.ROWS]
+LINE = "{:<37}{:>10}{:>10} {:<4}{:>7}{:>6}  {}"
 
 
 def select(names: list[str]) -> list[Row]:
@@ -86,6 +88,9 @@ def main() -> None:
         print(*(row.name for row in rows), sep="\n")
         return
     harness.require({"redis-server": "redis-server"})
+    for interface, (program, package) in {"go": ("go", "golang"), "typescript": ("node", "nodejs")}.items():
+        if any(row.name.endswith(f"/{interface}") for row in rows):
+            harness.require({program: package})
     harness.prepare(options)
     print(LINE.format("Row", "Measured", "Floor", "", "Ratio", "Goal", "The floor is"))
     groups = [list(group) for _, group in groupby(rows, lambda row: row.group)]

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 
-from interfaces import Cli, Content, Http, Python, Redis
+from interfaces import DRIVERS, Cli, Content, Driver, Http, Python, Redis, call_each
 from rows import Job, Row, expect
 from servers import Meter, Nodes, Servers, prefix_of
 
@@ -48,6 +48,7 @@ def operations(size: str) -> dict[str, Operation]:
         "count": Operation("count", few, fields, fields | {"visits": "1"}, ("visits",)),
         "fields": Operation("get_fields", few, fields, fields),
         "cas": Operation("swap", few, old, new, (new,), prefix="="),
+        "condition": Operation("take", few, fields | {"left": "7"}, fields | {"left": "6"}, ("left",), prefix="="),
         "put-many": Operation("put_many", many, None, new, (new,), workload="put"),
         "get-many": Operation("get_many", many, old, old, workload="get"),
         "delete-many": Operation("delete_many", many, old, None),
@@ -61,14 +62,18 @@ def operations(size: str) -> dict[str, Operation]:
 
 def apply(operation: Operation, interface: object, keys: list[str], cursor: str) -> None:
     """Runs the operation, and checks what it returns."""
-    method, before = getattr(interface, operation.method), operation.before
+    method = (
+        getattr(interface, operation.method)
+        if operation.is_for_many
+        else partial(call_each, interface, operation.method)
+    )
+    before = operation.before
     if operation.method == "list_keys":
         expect("the listing", sorted(method(prefix_of(keys))), keys)
     elif operation.method == "changes":
         expect("the feed", method(prefix_of(keys), cursor), dict.fromkeys(keys, before))
     else:
-        arguments = operation.arguments
-        results = method(keys, *arguments) if operation.is_for_many else [method(key, *arguments) for key in keys]
+        results = method(keys, *operation.arguments)
         if operation.method.startswith("get"):
             expect("what was read", results, [before] * len(keys))
 
@@ -84,7 +89,7 @@ def measure(
         is_fields = isinstance(operation.after, dict)
         found = [checker.get_fields(key) for key in keys] if is_fields else checker.get_many(keys)
         expect("what was written", found, [operation.after] * len(keys))
-    return meter.microseconds / len(keys)
+    return (meter.microseconds + (interface.microseconds if isinstance(interface, Driver) else 0)) / len(keys)
 
 
 def through(
@@ -148,6 +153,9 @@ def rows_of(name: str, operation: Operation, size: int) -> Iterator[Row]:
     yield Row(f"{name}/python", Job("python", partial(through, Python, operation, client=True)), binary)
     if hasattr(Http, operation.method):
         yield Row(f"{name}/http", Job("http", partial(through, Http, operation)), binary)
+    if operation.method not in ("put_many", "delete_many"):
+        for language, driver in DRIVERS.items():
+            yield Row(f"{name}/{language}", Job(language, partial(through, driver, operation)), binary)
     if operation.is_for_many:
         yield Row(f"{name}/cli", Job("cli", partial(through, Cli, operation)), binary)
     else:
@@ -158,9 +166,31 @@ def rows_of(name: str, operation: Operation, size: int) -> Iterator[Row]:
         yield Row(f"{name}/cli", Job("cli", partial(through, Cli, few)), floor)
 
 
+def fetch(method: str, accept: str, servers: Servers) -> float:
+    """Requests a value of 1 MB over HTTP."""
+    nodes, (key,), count = servers.nodes(), servers.new_keys(1), servers.scale(100)
+    Http(nodes).put(key, b"v" * 10**6)
+    with Meter(nodes) as meter:
+        for _ in range(count):
+            nodes.http.request(method, f"/kv/{key}", headers={"Accept": accept})
+            response = nodes.http.getresponse()
+            expect(
+                "the status and size", (response.status, len(response.read())), (200, 0 if method == "HEAD" else 10**6)
+            )
+    return meter.microseconds / count
+
+
 ROWS = [
     row
     for size in SIZES
     for name, operation in operations(size).items()
     for row in rows_of(f"{name}/{size}", operation, SIZES[size])
 ]
+ROWS.append(
+    Row(
+        "head/huge/http",
+        Job("HEAD", partial(fetch, "HEAD", "*/*")),
+        Job("a GET of the raw value", partial(fetch, "GET", "application/octet-stream")),
+        goal=1,
+    )
+)

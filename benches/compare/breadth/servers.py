@@ -18,6 +18,7 @@ import sloop
 
 # Each cluster gets this many ports.
 PORTS = 30
+DRIVER_SOURCES = Path(__file__).parent / "drivers"
 
 
 class Redis:
@@ -35,6 +36,7 @@ class Nodes:
         self._workspace, self._options, self._settings = workspace, options, settings
         self.path = workspace.path
         self._env = launcher.ENV | {"SLOOP_ADDR": f"127.0.0.1:{options.port}"}
+        self._drivers: dict[str, subprocess.Popen[bytes]] = {}
         self._start()
 
     def _start(self) -> None:
@@ -54,6 +56,18 @@ class Nodes:
             os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         self._start()
         self.cluster.settle(10)
+
+    def driver(self, language: str) -> subprocess.Popen[bytes]:
+        """Returns the process that runs the Go or TypeScript client. It exits when its input is closed."""
+        if language not in self._drivers:
+            command: list[str | Path] = ["node", DRIVER_SOURCES / "driver.mts"]
+            if language == "go":
+                command = [self.path / "driver"]
+                harness.output_of("go", "build", "-C", DRIVER_SOURCES, "-buildvcs=false", "-o", *command)
+            command += [f"127.0.0.1:{port + 1}" for port in self.cluster.ports]
+            process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            self._drivers[language] = self._workspace.enter_context(process)
+        return self._drivers[language]
 
     def run(self, *words: object, stdin: bytes = b"") -> bytes:
         """Runs `sloop`, which must succeed, and returns its output."""

@@ -1,4 +1,4 @@
-"""The rows for commands that read or write a whole store."""
+"""The rows for commands that read or write a whole store, or must avoid doing so."""
 
 import gzip
 import time
@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from pathlib import Path
 from random import Random
+from typing import cast
 
 import dumps
 from interfaces import Redis
@@ -98,6 +99,26 @@ def read_rows(name: str, store: Store, command: Callable[[Nodes, dict[str, bytes
     yield Row(f"{name}/growth", job, Job("a tenth of the keys", partial(read, tenth, command)), goal=1.3)
 
 
+def list_ten(store: Store, is_redis_port: bool, servers: Servers) -> float:
+    """Lists the ten keys that have a certain prefix, without a hash tag."""
+    nodes, prefix, count = store.fill(servers), f"{store.prefix}0000001", servers.scale(20)
+    expected = [key.encode() for key in store.values(servers) if key.startswith(prefix)]
+    with Meter(nodes) as meter:
+        for _ in range(count):
+            if is_redis_port:
+                keys = cast(list[bytes], nodes.resp.call("KEYS", prefix.removeprefix("=db0/") + "*"))
+                expect("the listing", sorted(b"=db0/" + key for key in keys), expected)
+            else:
+                expect("the listing", sorted(nodes.python.list(prefix)), expected)
+    return meter.microseconds / count
+
+
+def list_ten_row(interface: str, store: Store) -> Row:
+    is_redis_port, tenth = interface == "redis", replace(store, count=store.count // 10)
+    floor = Job("a tenth of the keys", partial(list_ten, tenth, is_redis_port))
+    return Row(f"list-ten/{interface}/growth", Job(interface, partial(list_ten, store, is_redis_port)), floor, goal=2)
+
+
 def delete(store: Store, servers: Servers) -> float:
     nodes = store.fill(servers)
     with Meter(nodes) as meter:
@@ -139,12 +160,15 @@ def zlib_thread(store: Store, servers: Servers) -> float:
 
 
 USERS, DELETED, DOCUMENTS = Store(300_000), Store(100_000), Store(2000, size=50_000)
+REDIS_USERS = replace(USERS, prefix="=db0/user:")
 RESTORED = {"small": Store(10_000), "large": Store(100, size=100_000)}
 
 ROWS = [
     *read_rows("keys", USERS, list_keys, goal=3),
     *read_rows("dump", USERS, dump, goal=5),
-    *read_rows("backup", replace(USERS, prefix="=db0/user:"), back_up, goal=6),
+    *read_rows("backup", REDIS_USERS, back_up, goal=6),
+    list_ten_row("binary", USERS),
+    list_ten_row("redis", REDIS_USERS),
     Row("del", Job("del", partial(delete, DELETED)), load_job(DELETED), goal=1),
     Row(
         "compress",

@@ -16,6 +16,8 @@ SIZES = {"small": 100, "large": 100_000}
 FIELDS = {"small": 5, "large": 900}
 # A process for each key is so slow that the CLI gets fewer of them.
 MAX_PROCESSES = 8
+# Node.js optimises code only after many calls, so the drivers make this many times as many.
+DRIVER_FACTOR = 5
 
 
 @dataclass(frozen=True)
@@ -154,8 +156,9 @@ def rows_of(name: str, operation: Operation, size: int) -> Iterator[Row]:
     if hasattr(Http, operation.method):
         yield Row(f"{name}/http", Job("http", partial(through, Http, operation)), binary)
     if operation.method not in ("put_many", "delete_many"):
+        longer = operation if operation.is_for_many else replace(operation, count=operation.count * DRIVER_FACTOR)
         for language, driver in DRIVERS.items():
-            yield Row(f"{name}/{language}", Job(language, partial(through, driver, operation)), binary)
+            yield Row(f"{name}/{language}", Job(language, partial(through, driver, longer)), binary)
     if operation.is_for_many:
         yield Row(f"{name}/cli", Job("cli", partial(through, Cli, operation)), binary)
     else:

@@ -11,7 +11,7 @@ from rows import Job, Row, expect
 from servers import Meter, Nodes, Servers
 
 PAGE_KEYS = 10
-PAGES = 150
+PAGES = 300
 
 
 @dataclass(frozen=True)

@@ -136,7 +136,7 @@ def main() -> None:
     add = parser.add_argument
     cases = [parse_case(f"{operation}-{count}") for operation in ("put", "get") for count in (1, 16, 256)]
     add("--cases", type=parse_case, nargs="+", default=cases, metavar="CASE", help="(default: those of the manual)")
-    add("--milliseconds", type=harness.positive, default=750, help="per round and system (default: %(default)s)")
+    add("--milliseconds", type=harness.positive, default=600, help="per round and system (default: %(default)s)")
     harness.main("peers", parser.parse_args(), measure, report, has_plots=False)
 
 

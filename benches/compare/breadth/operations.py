@@ -64,20 +64,18 @@ def operations(size: str) -> dict[str, Operation]:
 
 def apply(operation: Operation, interface: object, keys: list[str], cursor: str) -> None:
     """Runs the operation, and checks what it returns."""
-    method = (
-        getattr(interface, operation.method)
-        if operation.is_for_many
-        else partial(call_each, interface, operation.method)
-    )
-    before = operation.before
-    if operation.method == "list_keys":
-        expect("the listing", sorted(method(prefix_of(keys))), keys)
-    elif operation.method == "changes":
-        expect("the feed", method(prefix_of(keys), cursor), dict.fromkeys(keys, before))
+    before, arguments = operation.before, operation.arguments
+    if not operation.is_for_many:
+        results = call_each(interface, operation.method, keys, *arguments)
     else:
-        results = method(keys, *operation.arguments)
-        if operation.method.startswith("get"):
-            expect("what was read", results, [before] * len(keys))
+        method = getattr(interface, operation.method)
+        if operation.method == "list_keys":
+            return expect("the listing", sorted(method(prefix_of(keys))), keys)
+        if operation.method == "changes":
+            return expect("the feed", method(prefix_of(keys), cursor), dict.fromkeys(keys, before))
+        results = method(keys, *arguments)
+    if operation.method.startswith("get"):
+        expect("what was read", results, [before] * len(keys))
 
 
 def measure(

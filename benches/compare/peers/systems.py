@@ -62,7 +62,7 @@ def receive(stream: socket.socket, count: int) -> bytes:
 
 
 class Binary(System):
-    """sloop's binary protocol. Like the bundled clients, it sends operation IDs, and routes to the first replica."""
+    """sloop's binary protocol. Like the Rust client, it sends operation IDs, and routes to the first replica."""
 
     protocol = Protocol.BINARY
     GET, PUT = 1, 2
@@ -234,7 +234,7 @@ def start_postgres(workspace: harness.Workspace, port: int) -> harness.Cluster:
 
 def start(workspace: harness.Workspace, options: argparse.Namespace) -> list[System]:
     """Starts all clusters, which run until `workspace` is closed."""
-    # Not a subdirectory of the workspace, which only its owner can enter.
+    # Not a subdirectory of the workspace, which no other user can enter.
     postgres = start_postgres(workspace.enter_context(harness.Workspace(options.dir)), options.port + 35)
     valkey = harness.start_redis(workspace, options.port + 30, "valkey-server", "--auto-aof-rewrite-percentage", 0)
     nodes = harness.start_sloop(workspace, options, NODES)

@@ -161,6 +161,7 @@ impl Gossip {
                     Notice::StepCompleted { core, layout_id, step } => {
                         Input::StepCompleted { core, layout_id, step }
                     }
+                    Notice::Abandonment { core, abandonment } => Input::Abandonment { core, abandonment },
                     Notice::CleanedUp { core, layout_id } => Input::CleanedUp { core, layout_id },
                     Notice::RolledBack => Input::RolledBack,
                     Notice::Lags { core, lags } => Input::Lags { core, lags },

@@ -88,6 +88,7 @@ impl InMemoryShard {
                     | Effect::CopiesChecked { .. }
                     | Effect::CheckTree { .. }
                     | Effect::CleanedUp { .. }
+                    | Effect::Abandonment(_)
                     | Effect::RolledBack
                     | Effect::Lags(_)
                     | Effect::StepCompleted { .. } => {

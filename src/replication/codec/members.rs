@@ -6,6 +6,7 @@
 //!             count u32, nodes that are up (u64 each)  current layout  pending layout
 //! members   = cluster version u16  staged replication (counter u64, writer u64, 0 u8 | 1 u8, n u8, r u8, w u8)
 //!             count u32, records  from version 6: count u32, outgrown layouts (replicas u8, number u64)
+//!             and count u32, abandonments (node u64, layout number u64, is made up u8)
 //! record    = name text16  generation u32  data directory id u128  state u8
 //!             intent (counter u64, writer u64, u8)
 //!             progress (number u64, hash u64, step u8, cancel vote u16 (0 for none))  has data u8  min version u16
@@ -36,7 +37,7 @@ use crate::membership::{
     BootInfo, ClusterState, CompletedStep, Intent, LwwRegister, MemberRecord, MemberState, MemberTable, PersistedState,
     Progress, Watermark,
 };
-use crate::ring::{Layout, ReplicationConfig};
+use crate::ring::{Abandonment, Layout, ReplicationConfig};
 
 /// Maximum size of a push-pull message in bytes, without its length prefix. This is enough for the largest supported
 /// cluster.
@@ -44,8 +45,10 @@ pub const MAX_MESSAGE_BYTES: usize = 6 * 1024 * 1024;
 
 const MIN_RECORD_BYTES: usize = 2 + 4 + 16 + 1 + 17 + 19 + 3 + 18 + 20 + 20 + 14 + 12 + 40;
 const MAX_RECORD_BYTES: usize = MIN_RECORD_BYTES + MAX_NODE_NAME_BYTES + MAX_ZONE_BYTES + 2 * 12;
+const ABANDONMENT_BYTES: usize = 17;
 
-const _: () = assert!(MAX_NODES * (MAX_RECORD_BYTES + 8) + 2 * MAX_LAYOUT_BYTES + 512 <= MAX_MESSAGE_BYTES);
+const _: () =
+    assert!(MAX_NODES * (MAX_RECORD_BYTES + ABANDONMENT_BYTES + 8) + 2 * MAX_LAYOUT_BYTES + 512 <= MAX_MESSAGE_BYTES);
 
 // Enum variants are encoded as their index in these lists.
 const STATES: [MemberState; 4] = [MemberState::Staged, MemberState::Member, MemberState::Leaving, MemberState::Removed];
@@ -147,6 +150,10 @@ fn put_members(out: &mut BytesMut, members: &MemberTable) {
             out.put_u8(*replicas);
             out.put_u64_le(*layout);
         });
+        put_list(out, members.abandonments.iter(), |out, (node, abandonment)| {
+            put_u64s(out, &[node.0, abandonment.layout]);
+            out.put_u8(abandonment.is_made_up.into());
+        });
     }
 }
 
@@ -157,10 +164,16 @@ fn get_members(from: &mut Reader, version: ClusterVersion) -> Result<MemberTable
     if version >= ClusterVersion::SIXTH {
         let get_entry = |from: &mut Reader| Ok((from.u8("replicas")?, from.u64("layout")?));
         members.outgrown = from.list("outgrown layouts", MAX_REPLICATION_FACTOR.into(), 9, get_entry)?;
+        members.abandonments = from.list("abandonments", MAX_NODES, ABANDONMENT_BYTES, get_abandonment)?;
     }
     members.replication = replication;
     members.version = version;
     Ok(members)
+}
+
+fn get_abandonment(from: &mut Reader) -> Result<(NodeId, Abandonment)> {
+    let node = NodeId(from.u64("node")?);
+    Ok((node, Abandonment { layout: from.u64("layout")?, is_made_up: from.flag("is made up")? }))
 }
 
 fn put_record(out: &mut BytesMut, record: &MemberRecord) {
@@ -333,6 +346,18 @@ mod tests {
                 assert!(decode_cluster_state(&bytes[4..end]).is_err());
             }
         }
+    }
+
+    #[test]
+    fn table_of_version_6_ends_with_outgrown_layouts_and_abandonments() {
+        let mut members = cluster_state().members;
+        members.version = ClusterVersion::SIXTH;
+        members.outgrown.insert(1, 2);
+        members.abandonments.insert(NodeId(3), Abandonment { layout: 4, is_made_up: true });
+        let mut out = BytesMut::new();
+        put_members(&mut out, &members);
+        assert!(hex::encode(&out).ends_with("01000000010200000000000000010000000300000000000000040000000000000001"));
+        assert_eq!(get_members(&mut Reader::new(&out[2..]), members.version), Ok(members));
     }
 
     #[test]

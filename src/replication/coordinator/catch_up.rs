@@ -21,6 +21,7 @@ use super::context::RequestContext;
 use super::coverage::{Coverage, Holders};
 use crate::changes::{Barrier, ChangeCursor, Proof, ReadState};
 use crate::peer::{Gather, Gathered, PeerRequest, PeerResponse, PeerResult};
+use crate::ring::View;
 use crate::state::ShardState;
 use crate::state::continuations::RequestRpc;
 use crate::state::verdict::Verdict;
@@ -48,7 +49,7 @@ pub(super) struct Poll {
     /// Whether every log was read.
     has_all_logs: bool,
     uses_logs: bool,
-    /// The [`View::topology_digest`](crate::ring::View::topology_digest) with which each member was asked.
+    /// The [`View::topology_digest`] with which each member was asked.
     topologies: BTreeMap<NodeId, u64>,
     awaited: BTreeSet<PeerCore>,
     until: Instant,
@@ -60,13 +61,15 @@ fn new_barrier(cx: &mut RequestContext) -> Barrier {
     Barrier { id: cx.state.new_barrier_id(), polls: 0, is_stale: false, proof: None }
 }
 
-/// Continues the cursor's barrier, or starts one. The `responsive` members' logs have just been read for `page`.
+/// Continues the cursor's barrier, or starts one. The `responsive` members' logs have just been read for `page`,
+/// by a request that started in the view `asked_in`.
 pub(super) fn advance(
     cx: &mut RequestContext,
     cursor: &mut ChangeCursor,
     prefix: &[u8],
     responsive: BTreeSet<NodeId>,
     page: &ChangedKeys,
+    asked_in: &View,
 ) -> Step {
     let has_all_logs = page.unresponsive == 0;
     let mut barrier = cursor.barrier.take().unwrap_or_else(|| new_barrier(cx));
@@ -121,7 +124,10 @@ pub(super) fn advance(
     let witnesses = poll.witnesses(cx.state, cursor, false);
     // Without logs, only a poll shows that the others are there, and that this node's layout is current.
     let has_heard = !cursor.members.is_empty() || cx.state.view.members.len() == 1;
-    if has_heard && !page.has_more && !cursor.has_losses() && poll.gaps(cx.state, &witnesses).next().is_none() {
+    // A newer view may vouch for writes that were gathered after the logs were read.
+    let is_same_view = asked_in.has_same_placement(&cx.state.view) && asked_in.records == cx.state.view.records;
+    let has_read_all = is_same_view && !page.has_more && !cursor.has_losses();
+    if has_heard && has_read_all && poll.gaps(cx.state, &witnesses).next().is_none() {
         return Step::Reply(CatchUpStatus { is_done: true, ..CatchUpStatus::default() });
     }
     poll.start(cx, barrier.id, barrier.polls > 0 || cursor.has_losses() || (has_heard && !has_all_logs));

@@ -8,6 +8,7 @@
 //! A page continues in `catch_up.rs` on request, or if a log was lost and the page reaches the ends of all logs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::message::{ChangedKeys, ListChanges, ListKeys, Outcome, Reply, Request, RequestOptions, ServerError};
@@ -44,8 +45,8 @@ pub(super) struct PendingChanges {
     /// The members that have been asked and have not responded, each with whether it is worth waiting for.
     in_flight: BTreeMap<NodeId, bool>,
     pages: BTreeMap<NodeId, LogPage>,
-    /// The members that had left the layout before they were asked, so that their logs have ended.
-    leavers: BTreeSet<NodeId>,
+    /// The view before the members were asked. Their pages are at least as new.
+    asked_in: Arc<View>,
     /// The page, while it waits for a poll of the shards.
     poll: Option<(ChangedKeys, Box<Poll>)>,
 }
@@ -70,8 +71,8 @@ impl PendingChanges {
         if !cursor.members.is_empty() {
             update_members(&mut cursor, view);
         }
-        let leavers = cursor.members.keys().copied().filter(|node| has_left_layout(view, *node)).collect();
-        Ok(PendingChanges { request, cursor, in_flight: BTreeMap::new(), pages: BTreeMap::new(), leavers, poll: None })
+        let asked_in = Arc::clone(&state.view);
+        Ok(PendingChanges { request, cursor, in_flight: BTreeMap::new(), pages: BTreeMap::new(), asked_in, poll: None })
     }
 
     /// Lists the next existing keys, or else asks the members for their logs.
@@ -229,7 +230,7 @@ impl PendingChanges {
     fn catch_up(&mut self, cx: &mut RequestContext, mut page: ChangedKeys, responsive: BTreeSet<NodeId>) -> Progress {
         let is_wanted = self.request.is_catching_up() || (page.is_complete() && self.cursor.has_losses());
         if is_wanted && self.cursor.listing.is_none() {
-            match catch_up::advance(cx, &mut self.cursor, &self.request.prefix, responsive, &page) {
+            match catch_up::advance(cx, &mut self.cursor, &self.request.prefix, responsive, &page, &self.asked_in) {
                 Step::Reply(status) => page.catch_up = Some(status),
                 Step::Poll(poll) => {
                     self.poll = Some((page, poll));
@@ -282,7 +283,7 @@ impl PendingChanges {
             voids_proof |= is_lost && member.is_witness;
             let position = blocks.last().map_or(start, |block| block.end);
             member.approach_target(position, if is_at_end || has_targets { log_end } else { None });
-            let has_ended = is_at_end && self.leavers.contains(node);
+            let has_ended = is_at_end && has_left_layout(&self.asked_in, *node);
             member.state = if has_ended { ReadState::Finished } else { ReadState::At(position) };
             keys.extend(blocks.into_iter().flat_map(|block| block.keys));
         }
@@ -461,7 +462,7 @@ mod tests {
             let [mut view, ..] = View::three_nodes(ReplicationConfig::default());
             let mut cursor = new_cursor(&view);
             let node = NodeId::from_name("joined");
-            view.records = [NodeRecord { node, generation, standing }].into();
+            view.records = [NodeRecord { node, generation, standing, abandonment: None }].into();
             update_members(&mut cursor, &view);
             assert_eq!(
                 cursor.members[&node],

@@ -6,6 +6,9 @@
 //!
 //! A holder is *covered* if half of the replicas are witnesses that have gathered its data. A write
 //! can escape only if none of its W nodes is covered, and fewer than that many are witnesses themselves.
+//!
+//! A layout change can take copies away, so it gives the earlier writes to all replicas. One that has
+//! [abandoned](crate::ring::Abandonment) that step is not a witness while it may lack them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,8 +37,8 @@ impl Coverage<'_> {
     pub(super) fn can_escape(&self, layout: &Layout, partition: Partition, witnesses: &BTreeSet<NodeId>) -> bool {
         let Quorums { n, w, has_local_writes, .. } = Quorums::of(layout);
         let half = usize::from(n.div_ceil(2));
-        let witnesses =
-            Vec::from_iter(self.live_replicas(layout, partition).filter(|replica| witnesses.contains(replica)));
+        let is_witness = |node: &NodeId| witnesses.contains(node) && self.has_earlier_writes(layout, partition, *node);
+        let witnesses = Vec::from_iter(self.live_replicas(layout, partition).filter(is_witness));
         let mut uncovered = self.holders(layout, partition);
         uncovered.retain(|&holder| {
             let gatherers = witnesses.iter().filter(|witness| self.has_gathered(**witness, (partition, holder)));
@@ -82,6 +85,16 @@ impl Coverage<'_> {
         let newest = self.view.change.as_ref().map_or(layout, |change| &change.pending);
         let blamed = [absent, behind, self.live_replicas(newest, partition).collect()];
         blamed.into_iter().find(|nodes| !nodes.is_empty()).unwrap_or_else(|| vec![self.view.me])
+    }
+
+    /// Returns whether a replica has the writes from before the last layout change. If it has abandoned the gather step,
+    /// it is enough that it has gathered a replica that has completed it.
+    fn has_earlier_writes(&self, layout: &Layout, partition: Partition, replica: NodeId) -> bool {
+        let Some(own) = self.view.abandonment(replica).filter(|own| !own.is_made_up) else { return true };
+        // A source that has made up for the same step may have done so after it was gathered.
+        let is_whole = |source| self.view.abandonment(source).is_none_or(|it| it.is_made_up && it.layout < own.layout);
+        self.live_replicas(layout, partition)
+            .any(|source| is_whole(source) && self.has_gathered(replica, (partition, source)))
     }
 
     /// Returns the nodes that may have acknowledged a write that some replica lacks.

@@ -23,7 +23,7 @@ use smallvec::SmallVec;
 use super::causality::{AcceptorRecord, Replacement, Splice, VersionSet};
 use super::merkle::{LeafDelta, LeafSet};
 use super::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
-use super::ring::{ChangeStep, CoreLags, View};
+use super::ring::{Abandonment, ChangeStep, CoreLags, View};
 use crate::causality::deletion::{QueuePage, QueueRange};
 use crate::causality::entries::EncodedEntries;
 use crate::changes::{LogPage, LogQuery};
@@ -169,6 +169,9 @@ pub enum Effect {
     /// Report that this shard has completed a step of the change to this layout. The report is repeated until the next
     /// step starts. No input follows.
     StepCompleted { layout: LayoutId, step: ChangeStep },
+    /// Report that this shard has abandoned a gather step, or has made up for it. The report is repeated until the view
+    /// confirms it. No input follows.
+    Abandonment(Abandonment),
     /// Report that this shard has nothing left of the partitions that it does not hold in this layout. The report is
     /// repeated until [`View::cleaned_up`] includes this node. No input follows.
     CleanedUp { layout: LayoutId },

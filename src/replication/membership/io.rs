@@ -15,7 +15,7 @@ use super::member_table::{CompletedStep, MemberTable};
 use super::rejection::NodeRejection;
 use crate::causality::ContextKey;
 use crate::ids::ClusterVersion;
-use crate::ring::{ChangeStep, CoreLags, LagReport, Layout, Liveness, Slowness, View};
+use crate::ring::{Abandonment, ChangeStep, CoreLags, LagReport, Layout, Liveness, Slowness, View};
 
 /// Identifies a push-pull exchange that this node has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -146,6 +146,8 @@ pub enum Input {
     Command { id: CommandId, command: AdminCommand },
     /// A shard has completed a step of the change to this pending layout. It may report that more than once.
     StepCompleted { core: CoreId, layout_id: LayoutId, step: ChangeStep },
+    /// A shard has abandoned a gather step, or has made up for it. It must repeat this until the view confirms it.
+    Abandonment { core: CoreId, abandonment: Abandonment },
     /// A shard has nothing left of the partitions that it does not hold in this layout. It must repeat this until the
     /// view confirms it.
     CleanedUp { core: CoreId, layout_id: LayoutId },

@@ -5,7 +5,7 @@
 //! and only then publishes it in its record. It enters the next step when the member table shows that all participants
 //! have completed the previous one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sloop_wire::ring::LayoutId;
@@ -19,7 +19,7 @@ use super::member_table::{CompletedStep, MemberRecord, MemberState, Progress};
 use super::timers::Env;
 use super::upgrade;
 use crate::ids::ClusterVersion;
-use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
+use crate::ring::{Abandonment, ChangeStep, Layout, LayoutNode, ReplicationConfig};
 
 /// The current layout and, during a change, the pending one.
 #[derive(Clone, Debug)]
@@ -65,6 +65,8 @@ pub(super) struct LayoutTracker {
     step: ChangeStep,
     /// The cores whose shards have completed `step`, or their cleanup if no change is in progress.
     cores_done: BTreeSet<CoreId>,
+    /// The last abandonment that each core has made up for.
+    made_up: BTreeMap<CoreId, Abandonment>,
     /// Whether `accepted` or this node's progress has changed since the last [`LayoutTracker::take_snapshot`].
     is_dirty: bool,
     partitions: u16,
@@ -88,6 +90,7 @@ impl LayoutTracker {
             completed,
             step,
             cores_done: BTreeSet::new(),
+            made_up: BTreeMap::new(),
             is_dirty: true,
             partitions,
         }
@@ -151,6 +154,18 @@ impl LayoutTracker {
         if self.active.ids() == (id, None) && self.is_up_to_date() {
             self.on_core_done(table, core, CompletedStep::Cleanup);
         }
+    }
+
+    /// Records that one shard has abandoned a gather step, or that all of them have made up for it.
+    pub(super) fn on_abandonment(&mut self, table: &mut LocalTable, core: CoreId, abandonment: Abandonment) {
+        if abandonment.is_made_up {
+            self.made_up.insert(core, abandonment);
+            let cores = table.local_record().boot.shard_map.count;
+            if (0..cores).any(|core| self.made_up.get(&CoreId(core)) != Some(&abandonment)) {
+                return;
+            }
+        }
+        table.record_abandonment(abandonment);
     }
 
     fn on_core_done(&mut self, table: &LocalTable, core: CoreId, completed: CompletedStep) {

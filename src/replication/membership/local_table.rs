@@ -11,7 +11,7 @@ use super::timers::Env;
 use super::upgrade;
 use crate::ids::ClusterVersion;
 use crate::quorum::Quorums;
-use crate::ring::{Layout, ReplicationConfig};
+use crate::ring::{Abandonment, Layout, ReplicationConfig};
 
 /// This node's copy of the member table. It always has a record for this node, and the progress and watermark in that
 /// record are durable, apart from the mark of a rollback.
@@ -78,6 +78,14 @@ impl LocalTable {
     pub(super) fn record_outgrown(&mut self, layout: &Layout) {
         if self.version() >= ClusterVersion::SIXTH {
             self.members.record_outgrown(Quorums::of(layout).n, layout.id().number);
+            self.on_changed();
+        }
+    }
+
+    /// Records that this node has abandoned a gather step, or has made up for it.
+    pub(super) fn record_abandonment(&mut self, abandonment: Abandonment) {
+        if self.members.abandonments.get(&self.me) < Some(&abandonment) {
+            self.members.record_abandonment(self.me, abandonment);
             self.on_changed();
         }
     }

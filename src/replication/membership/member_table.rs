@@ -14,7 +14,7 @@ use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::types::NodeId;
 
 use crate::ids::ClusterVersion;
-use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
+use crate::ring::{Abandonment, ChangeStep, Layout, LayoutNode, ReplicationConfig};
 
 /// The state of a node in the cluster. A node only moves forward through these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -370,6 +370,8 @@ pub struct MemberTable {
     pub(crate) replication: LwwRegister<Option<ReplicationConfig>>,
     /// See [`View::outgrown`](crate::ring::View::outgrown).
     pub(crate) outgrown: BTreeMap<u8, u64>,
+    /// The last gather step that each node has abandoned.
+    pub(crate) abandonments: BTreeMap<NodeId, Abandonment>,
     /// The version whose formats the members may write. It only increases.
     pub(crate) version: ClusterVersion,
 }
@@ -380,6 +382,7 @@ impl Default for MemberTable {
             records: BTreeMap::new(),
             replication: LwwRegister::new(NodeId(0), None),
             outgrown: BTreeMap::new(),
+            abandonments: BTreeMap::new(),
             version: ClusterVersion::PREVIOUS,
         }
     }
@@ -463,7 +466,17 @@ impl MemberTable {
         for (&replicas, &layout) in &other.outgrown {
             self.record_outgrown(replicas, layout);
         }
+        for (&node, &abandonment) in &other.abandonments {
+            self.record_abandonment(node, abandonment);
+        }
         self.version = self.version.max(other.version);
+    }
+
+    pub(super) fn record_abandonment(&mut self, node: NodeId, abandonment: Abandonment) {
+        if self.records.contains_key(&node) {
+            let last = self.abandonments.entry(node).or_insert(abandonment);
+            *last = abandonment.max(*last);
+        }
     }
 
     pub(super) fn record_outgrown(&mut self, replicas: u8, layout: u64) {
@@ -486,6 +499,9 @@ impl MemberTable {
         bytes.put_u16_le(self.version.0);
         for (&replicas, &layout) in &self.outgrown {
             put_u64s(&mut bytes, &[replicas.into(), layout]);
+        }
+        for (node, abandonment) in &self.abandonments {
+            put_u64s(&mut bytes, &[node.0, abandonment.layout, abandonment.is_made_up.into()]);
         }
         seahash::hash(&bytes)
     }
@@ -577,10 +593,15 @@ mod tests {
 
     fn tables() -> impl Strategy<Value = MemberTable> {
         let replication = register(prop::option::of((1..4_u8).prop_map(ReplicationConfig::majority)));
-        let table =
-            |(records, replication, version)| MemberTable { replication, version, ..MemberTable::from_iter(records) };
-        let tables =
-            (prop::collection::vec(record(), 1..5), replication, (1..3_u16).prop_map(ClusterVersion)).prop_map(table);
+        let abandonment = (0..3_u64, 0..2_u64, any::<bool>());
+        let records = prop::collection::vec(record(), 1..5);
+        let tables = (records, replication, (1..3_u16).prop_map(ClusterVersion), abandonment).prop_map(
+            |(records, replication, version, (node, layout, is_made_up))| {
+                let mut table = MemberTable { replication, version, ..MemberTable::from_iter(records) };
+                table.record_abandonment(NodeId(node), Abandonment { layout, is_made_up });
+                table
+            },
+        );
         prop_oneof![1 => Just(MemberTable::default()), 4 => tables]
     }
 

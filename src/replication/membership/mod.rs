@@ -236,6 +236,9 @@ impl Membership {
             Input::StepCompleted { core, layout_id, step } => {
                 state.layouts.on_step_completed(&state.table, core, layout_id, step);
             }
+            Input::Abandonment { core, abandonment } => {
+                state.layouts.on_abandonment(&mut state.table, core, abandonment)
+            }
             Input::CleanedUp { core, layout_id } => {
                 // An earlier image has keys that garbage collection would overlook, so peers must be able to detect it.
                 let is_alone = state.table.iter().filter(|record| !record.is_removed()).count() == 1;

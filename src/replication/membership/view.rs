@@ -134,7 +134,8 @@ fn records(state: &MembershipState) -> Arc<[NodeRecord]> {
             MemberState::Leaving => Standing::Leaving,
             MemberState::Removed => Standing::Removed,
         };
-        NodeRecord { node: record.node, generation: record.generation, standing }
+        let abandonment = state.table.members().abandonments.get(&record.node).copied();
+        NodeRecord { node: record.node, generation: record.generation, standing, abandonment }
     });
     records.collect()
 }

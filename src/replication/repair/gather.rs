@@ -8,6 +8,9 @@
 //! A source behind a cut link is gathered through a [relay](crate::state::rpc::relay). A layout change adds sources and
 //! a removal needs them all, so the link would otherwise hold them up.
 //!
+//! A shard whose node has [abandoned](Abandonment) the gather step of a layout change makes up for it with a barrier of
+//! its own.
+//!
 //! The work stops when the requests do, and is forgotten when the layouts or the members change.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,9 +24,11 @@ use sloop_wire::types::{Instant, NodeId};
 
 use super::PeerReplica;
 use super::comparison::{compare_request, local_digests, peer_digests};
+use crate::io::Effect;
+use crate::limits::STEP_REPORT_INTERVAL;
 use crate::merkle::MerkleTrees;
 use crate::peer::{Gather, Gathered, PeerResponse, PeerResult, Rejection, TreeLevel};
-use crate::ring::View;
+use crate::ring::{Abandonment, View};
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, Requester, RpcPurpose};
 use crate::state::pending_responses::PendingResponse;
@@ -52,6 +57,8 @@ pub(crate) struct Gathering {
     /// When the work ends, unless there is another request.
     active_until: Instant,
     waiters: Vec<Waiter>,
+    /// When to continue making up for an abandonment.
+    next_make_up: Instant,
 }
 
 /// Another node's copy of a partition.
@@ -88,20 +95,40 @@ impl Gathering {
         if request.topology != state.view.topology_digest(state.view.me) || !can_gather(state) {
             return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
         }
+        let Gather { barrier, includes_replicas, .. } = request;
+        let barrier = self.work_on(state, barrier, includes_replicas, trees);
+        state.pending_responses.insert(reply_to, PendingResponse::Gather);
+        let until = state.now.instant + WAIT;
+        self.waiters.push(Waiter { requester: reply_to.requester, barrier, includes_replicas, until });
+        self.poll(state);
+    }
+
+    /// Gathers from all holders if this node has abandoned a gather step and has space again, and reports when it is done.
+    pub(super) fn make_up(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
+        let Some(Abandonment { layout, is_made_up: false }) = state.view.abandonment(state.view.me) else { return };
+        if state.now.instant < self.next_make_up || state.throttle.is_disk_full || !can_gather(state) {
+            return;
+        }
+        self.next_make_up = state.now.instant + STEP_REPORT_INTERVAL;
+        // The ids of other barriers are hashes.
+        let barrier = self.work_on(state, layout, true, trees);
+        if self.sources.values().all(|source| source.gathered >= barrier) {
+            state.effects.push(Effect::Abandonment(Abandonment { layout, is_made_up: true }));
+        }
+    }
+
+    /// Starts or continues the work for the barrier with this id, and returns its number.
+    fn work_on(&mut self, state: &mut ShardState, barrier: u64, includes_replicas: bool, trees: &MerkleTrees) -> u64 {
         if self.sources.is_empty() {
             self.sources = find_sources(state);
         }
-        let Gather { barrier, includes_replicas, .. } = request;
         let barrier = self.number_of(barrier);
         for wanted in &mut self.wanted[..=usize::from(includes_replicas)] {
             *wanted = barrier.max(*wanted);
         }
-        let now = state.now.instant;
-        self.active_until = now + PEER_REQUEST_TIMEOUT;
+        self.active_until = state.now.instant + PEER_REQUEST_TIMEOUT;
         self.compare(state, trees);
-        state.pending_responses.insert(reply_to, PendingResponse::Gather);
-        self.waiters.push(Waiter { requester: reply_to.requester, barrier, includes_replicas, until: now + WAIT });
-        self.poll(state);
+        barrier
     }
 
     fn number_of(&mut self, barrier: u64) -> u64 {

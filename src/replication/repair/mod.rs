@@ -165,6 +165,7 @@ impl Repair {
         self.cleanup.on_tick(state, trees, self.sessions.values().map(|session| session.partition));
         self.transfers.on_tick(state, trees);
         self.give_up_if_full(state);
+        self.gathering.make_up(state, trees);
         self.resume_sessions(state);
         self.start_sessions(state, trees);
     }

@@ -15,4 +15,4 @@ pub use layout::{ChangeStep, Layout, LayoutChange, LayoutNode, ReplicationConfig
 pub use sloop_hedging::distance::{Distance, Proximity};
 pub use slowness::{CoreLags, LagReport, Lags, Resource, Slowness};
 pub(crate) use slowness::{LAG_PERIOD, TOLERATED_LAG_MS};
-pub use view::{Liveness, Member, NodeRecord, Standing, View};
+pub use view::{Abandonment, Liveness, Member, NodeRecord, Standing, View};

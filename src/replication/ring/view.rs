@@ -66,6 +66,17 @@ pub struct NodeRecord {
     /// Number of data directories that had the node's name before the current one.
     pub generation: u32,
     pub standing: Standing,
+    pub abandonment: Option<Abandonment>,
+}
+
+/// A [gather step](ChangeStep::Gather) that a node has given up because of its disk. Until it has made up for that, it
+/// may lack writes that have fewer than W copies. A later state compares as greater. It needs cluster version 6.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Abandonment {
+    /// The number of the layout that the change has led to.
+    pub layout: u64,
+    /// Whether the node has since gathered from all holders.
+    pub is_made_up: bool,
 }
 
 /// Whether a data directory can still become a replica.
@@ -135,7 +146,7 @@ impl View {
             layout,
             change: None,
             members: vec![me],
-            records: Arc::new([NodeRecord { node, generation: 0, standing: Standing::Active }]),
+            records: Arc::new([NodeRecord { node, generation: 0, standing: Standing::Active, abandonment: None }]),
             clock: ClusterClock::default(),
             cleaned_up: None,
             outgrown: BTreeMap::new(),
@@ -265,6 +276,11 @@ impl View {
     pub fn record(&self, node: NodeId) -> Option<&NodeRecord> {
         let index = self.records.binary_search_by_key(&node, |record| record.node).ok()?;
         Some(&self.records[index])
+    }
+
+    /// Returns the last gather step that a node has abandoned.
+    pub(crate) fn abandonment(&self, node: NodeId) -> Option<Abandonment> {
+        self.record(node)?.abandonment
     }
 
     /// Looks up a member by id.

@@ -9,7 +9,7 @@ use sloop_replication::io::arrival::Arrival;
 use sloop_replication::io::tenant::Tenant;
 use sloop_replication::peer::{PeerRequest, PeerResponse};
 use sloop_replication::repair::OutOfSync;
-use sloop_replication::ring::{ChangeStep, CoreLags, View};
+use sloop_replication::ring::{Abandonment, ChangeStep, CoreLags, View};
 use sloop_wire::message::{Outcome, Refusal, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{CoreId, Instant, Key};
@@ -97,6 +97,8 @@ pub enum Notice {
     /// The shard has completed a step of the layout change to `layout_id`. It repeats the notice until the view
     /// changes.
     StepCompleted { core: CoreId, layout_id: LayoutId, step: ChangeStep },
+    /// The shard has abandoned a gather step, or has made up for it. It repeats the notice until the view confirms it.
+    Abandonment { core: CoreId, abandonment: Abandonment },
     /// The shard has completed its cleanup for `layout_id`. It repeats the notice until the view confirms it.
     CleanedUp { core: CoreId, layout_id: LayoutId },
     /// The shard has found that the node was rolled back. It repeats the notice.

@@ -433,7 +433,10 @@ impl Worker {
                 // The shard repeats this too.
                 let _ = self.parts.notices.try_send(Notice::CleanedUp { core: self.parts.id, layout_id });
             }
-            // And this.
+            // And these.
+            Effect::Abandonment(abandonment) => {
+                let _ = self.parts.notices.try_send(Notice::Abandonment { core: self.parts.id, abandonment });
+            }
             Effect::RolledBack => _ = self.parts.notices.try_send(Notice::RolledBack),
             Effect::Lags(lags) => _ = self.parts.notices.try_send(Notice::Lags { core: self.parts.id, lags }),
             Effect::Append(append) => {

@@ -10,7 +10,7 @@ use sloop_replication::ids::{PeerRequestId, ScanId, TicketId};
 use sloop_replication::io::Scan;
 use sloop_replication::membership::{AdminCommand, CommandId, ExchangeId, Transport};
 use sloop_replication::peer::RpcError;
-use sloop_replication::ring::{ChangeStep, CoreLags, View};
+use sloop_replication::ring::{Abandonment, ChangeStep, CoreLags, View};
 use sloop_store::wal::SpareSegment;
 use sloop_store::{Fetch, QueueRead, UnflushedKey};
 use sloop_wire::ring::{LayoutId, Partition};
@@ -130,6 +130,8 @@ pub(super) enum MembersEvent {
     Persisted,
     /// A shard has completed a step of a layout change.
     Reached(CoreId, LayoutId, ChangeStep),
+    /// A shard has abandoned a gather step, or has made up for it.
+    Abandonment(CoreId, Abandonment),
     /// A shard has completed its cleanup for a layout.
     CleanedUp(CoreId, LayoutId),
     /// A shard has found that the node was rolled back.

@@ -135,6 +135,7 @@ impl Harness {
                 | Effect::CopiesChecked { .. }
                 | Effect::CheckTree { .. }
                 | Effect::CleanedUp { .. }
+                | Effect::Abandonment(_)
                 | Effect::StepCompleted { .. } => {
                     unreachable!("a single node has no peers")
                 }

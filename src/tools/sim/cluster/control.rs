@@ -113,6 +113,7 @@ impl SimControl {
                 Some(Input::Persisted(!is_full))
             }
             MembersEvent::Reached(core, layout_id, step) => Some(Input::StepCompleted { core, layout_id, step }),
+            MembersEvent::Abandonment(core, abandonment) => Some(Input::Abandonment { core, abandonment }),
             MembersEvent::CleanedUp(core, layout_id) => Some(Input::CleanedUp { core, layout_id }),
             MembersEvent::RolledBack => Some(Input::RolledBack),
             MembersEvent::Lags(core, lags) => Some(Input::Lags { core, lags }),

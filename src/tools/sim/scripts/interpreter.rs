@@ -219,6 +219,10 @@ impl Script {
             ["fill", "the", "disk", "of", nodes @ ..] => {
                 self.each(nodes, |world, index| world.cluster.nodes[index].store.is_full = true)
             }
+            ["fail", "the", "next", "write", "of", nodes @ ..] => {
+                self.each(nodes, |world, index| world.cluster.nodes[index].fail_next_wal_write(CoreId(0)));
+                self.each(nodes, |world, index| world.cluster.record_fault(index));
+            }
             ["delay", "the", "fsyncs", "of", node, "by", time] => {
                 self.each(&[node], |world, index| world.cluster.nodes[index].store.fsync_delay = duration(time))
             }

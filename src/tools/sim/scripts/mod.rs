@@ -29,6 +29,7 @@
 //! > power off replica2 / take an image of replica2 / restore replica2 (kills it, and puts the image on its disk)
 //! > snapshot / revert replica2   puts its memory and its disk back, like a hypervisor
 //! > lose the disk of replica2 / fill the disk of replica2 / corrupt k at replica2
+//! > fail the next write of replica2 replica3    their WALs stay failed until a restart
 //! > accept the loss at replica2  lets it drop corrupt keys that other replicas may lack
 //! > fix the disk of replica2     makes its corrupt keys readable again
 //! > clock of replica1 is 3600s ahead / clock of replica1 is 600s behind

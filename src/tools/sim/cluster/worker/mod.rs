@@ -511,6 +511,7 @@ impl SimWorker {
                 }
                 self.notify_members(MembersEvent::Reached(self.addr.core, layout_id, step), env);
             }
+            Effect::Abandonment(it) => self.notify_members(MembersEvent::Abandonment(self.addr.core, it), env),
             Effect::CleanedUp { layout } => self.notify_members(MembersEvent::CleanedUp(self.addr.core, layout), env),
             Effect::RolledBack => self.notify_members(MembersEvent::RolledBack, env),
             Effect::Lags(lags) => self.notify_members(MembersEvent::Lags(self.addr.core, lags), env),

@@ -276,3 +276,55 @@ fn removal_that_is_committed_during_a_cancellation_restores_the_replicas() {
          > stored k at spare1 -> 1",
     );
 }
+
+/// Leaves a write only on replica1, and starts to remove the fallback that had its second copy.
+const REMOVAL_OF_THE_SECOND_COPY: &str = "cluster nodes=4 feed hints=off
+     > clog replica1 to replica2 replica3
+     > clog spare1 to replica2 replica3
+     > put k 1 at replica1 -> written
+     > kill spare1
+     > wait 15s
+     > admin remove spare1 at replica1
+     > heal
+     > admin commit at replica1 at once
+     > wait until replica2 is at read";
+
+#[test]
+fn barrier_waits_until_replicas_have_made_up_for_an_abandoned_gather_step() {
+    check(&format!(
+        "{REMOVAL_OF_THE_SECOND_COPY}
+         > fail the next write of replica2 replica3
+         > wait 4s
+         > step at replica1 -> no change
+         > stored k at replica2 -> nothing
+         > pass a barrier -> waits for
+         > catch up -> waits for
+         > kill replica1 replica2 replica3
+         > start replica2 replica3
+         > wait 3s
+         > pass a barrier -> waits for replica1
+         > start replica1
+         > wait 4s
+         > stored k at replica2 -> 1
+         > stored k at replica3 -> 1
+         > kill replica1
+         > wait 3s
+         > pass a barrier -> passed"
+    ));
+}
+
+#[test]
+fn replica_that_has_abandoned_the_gather_step_needs_only_one_that_has_completed_it() {
+    check(&format!(
+        "{REMOVAL_OF_THE_SECOND_COPY}
+         > fail the next write of replica2
+         > wait 4s
+         > step at replica1 -> no change
+         > stored k at replica2 -> nothing
+         > kill replica1 replica2
+         > start replica2
+         > wait 3s
+         > pass a barrier -> passed
+         > stored k at replica2 -> 1"
+    ));
+}

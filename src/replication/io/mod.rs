@@ -201,8 +201,9 @@ pub enum Effect {
         traffic: Traffic,
         deadline: Instant,
     },
-    /// Respond to a peer's request. No input follows.
-    PeerResponse { ticket: TicketId, response: PeerResponse },
+    /// Respond to a peer's request. `is_saturated` is set if the response is relayed from a saturated core. No input
+    /// follows.
+    PeerResponse { ticket: TicketId, response: PeerResponse, is_saturated: bool },
     /// Synchronize layouts, because a peer is using the given layout. A newer layout arrives as [`Input::View`].
     SyncLayout(LayoutId),
     /// Reply to a client. No input follows.

@@ -22,14 +22,14 @@ impl Shard {
     /// Routes the response or failure of an RPC to its continuation.
     pub(super) fn on_response(&mut self, request: PendingRpc, response: PeerResult) {
         let Shard { state, coordinator, paxos: Paxos { reader, router, proposer }, repair, gc, .. } = self;
-        let PendingRpc { to, partition, purpose, .. } = request;
+        let PendingRpc { to, partition, purpose, is_saturated, .. } = request;
         match purpose {
             RpcPurpose::Coordinator(requester, rpc) => coordinator.on_response(state, requester, rpc, to, response),
             RpcPurpose::ToGateway(requester, others) => {
                 coordinator.on_gateway_response(state, requester, to, &others, &response)
             }
             RpcPurpose::PassedOn(ticket) => state.on_passed_on(ticket, to, response),
-            RpcPurpose::Relayed(requester) => state.on_relayed(requester, response),
+            RpcPurpose::Relayed(ticket, _) => state.on_relayed(ticket, response, is_saturated),
             RpcPurpose::Propose(requester, attempt) => router.on_response(state, requester, attempt, response),
             RpcPurpose::QuorumRead(requester) => reader.on_response(state, router, requester, to, response),
             RpcPurpose::Vote(key, round, is_accept) => {

@@ -127,8 +127,8 @@ pub(crate) enum RpcPurpose {
     ToGateway(Requester, Box<[NodeId]>),
     /// A copy of the peer's write with this ticket, for which this node is the gateway.
     PassedOn(TicketId),
-    /// A request of this peer, for which this node is the relay.
-    Relayed(Requester),
+    /// The peer's request with this ticket, for which this node is the relay.
+    Relayed(TicketId, Traffic),
     /// The given attempt of a request for a linearizable key, which the receiver is to propose.
     Propose(Requester, u32),
     /// A confirmation for a quorum read, or the whole read if it is delegated.

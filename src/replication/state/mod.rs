@@ -547,7 +547,9 @@ impl ShardState {
     /// Responds to a peer's request, which must already have been removed from all tables.
     pub(crate) fn respond(&mut self, requester: Requester, response: PeerResponse) {
         match requester {
-            Requester::Peer(ticket) => self.effects.push(Effect::PeerResponse { ticket, response }),
+            Requester::Peer(ticket) => {
+                self.effects.push(Effect::PeerResponse { ticket, response, is_saturated: false })
+            }
             Requester::OwnCopy(ticket) => self.on_passed_on(ticket, self.view.me, Ok(response)),
             Requester::Client(_) | Requester::Parent(_) => unreachable!("{requester:?} is not a peer"),
         }

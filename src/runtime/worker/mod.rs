@@ -413,7 +413,9 @@ impl Worker {
                 let outbound = OutboundRequest { id, sender, deadline, request: &request, traffic };
                 self.send_peer_request(to, &outbound);
             }
-            Effect::PeerResponse { ticket, response } => self.respond(ticket, response),
+            Effect::PeerResponse { ticket, response, is_saturated } => {
+                self.complete_peer_request(ticket, response, is_saturated || self.parts.driver.is_saturated());
+            }
             Effect::SyncLayout(layout_id) => self.report_layout_mismatch(layout_id),
             Effect::Load { load, key, mode } => self.fetches.extend(self.parts.driver.load(load, key, mode)),
             Effect::Scan { id, scan } => {

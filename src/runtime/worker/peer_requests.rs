@@ -100,7 +100,9 @@ impl Worker {
         }
         let arrival =
             Arrival::of_peer_request(now, &request, timeout_ms, |request| connection.queueing_delay(now, request));
-        let core = self.parts.cores.core_of(partition);
+        // Any shard can pass a request on to another node. That may take longer than a worker waits for another.
+        let is_passed_on = matches!(request, PeerRequest::Relay(..));
+        let core = if is_passed_on { self.parts.id } else { self.parts.cores.core_of(partition) };
         if arrival.has_expired(now, &request) {
             self.reject(reply_to, request.expiry_rejection());
         } else if core == self.parts.id {

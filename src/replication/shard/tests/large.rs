@@ -81,7 +81,7 @@ impl Cluster {
                 let arrival = Arrival::fresh(Instant(0), deadline.since(Instant(0)));
                 Some((to, Input::PeerRequest { ticket, sender, request, arrival }))
             }
-            Effect::PeerResponse { ticket, response } => {
+            Effect::PeerResponse { ticket, response, .. } => {
                 let (sender, request) = self.senders[ticket.0 as usize];
                 Some((sender, Input::PeerResponse { request, response: Ok(response) }))
             }

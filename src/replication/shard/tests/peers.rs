@@ -7,7 +7,7 @@ use crate::causality::{Ballot, Register};
 use crate::ids::TicketId;
 use crate::io::SenderState;
 use crate::merkle::key_digest;
-use crate::peer::{Fetch, GcRequest, GcStep, Merge};
+use crate::peer::{Compare, Fetch, GcRequest, GcStep, Merge, Traffic, TreeLevel};
 use crate::ring;
 use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 use crate::state::continuations::RequestRpc;
@@ -83,6 +83,38 @@ fn gateway_passes_on_the_coordinators_gc_round() {
     let effects = handle(Input::PeerResponse { request: *id, response: Ok(rejection.clone()) });
     let [Effect::PeerResponse { response, .. }] = &effects[..] else { panic!("{effects:?}") };
     assert_eq!(*response, PeerResponse::PerReplica(vec![(vec![me, other], rejection)]));
+}
+
+#[test]
+fn relay_keeps_comparisons_apart_from_values_and_passes_saturation_on() {
+    let mut writer = Harness::new();
+    writer.write(put("a", "1"));
+    let merge = PeerRequest::merge(&key("a"), &writer.durable[&key("a")], None);
+    let compare = Compare { partitions: [Partition(0)].into(), level: TreeLevel::Root, digest: 0, cutoff: None };
+
+    let [view, target, _] = View::three_nodes(ReplicationConfig::default());
+    let sender = SenderState { layout: view.newest_layout_id(), ..SenderState::default() };
+    let mut relay = Shard::new(Instant(0), ShardConfig { view: Arc::new(view), ..config(2, vec![]) });
+    let mut handle = |input| {
+        let mut effects = Effects::new();
+        relay.handle(Now::default(), input, &mut Uncached::default(), &mut effects);
+        effects
+    };
+    handle(Input::Connected(target.me));
+    for (request, expected, is_busy) in
+        [(PeerRequest::Compare(compare), Traffic::Check, false), (merge, Traffic::Repair, true)]
+    {
+        let request = PeerRequest::Relay(target.me, Box::new(request));
+        let arrival = Arrival::fresh(Instant(0), DEFAULT_TIMEOUT);
+        let effects = handle(Input::PeerRequest { ticket: TicketId(1), sender, request, arrival });
+        let [Effect::PeerRequest { id, traffic, .. }] = &effects[..] else { panic!("{effects:?}") };
+        if is_busy {
+            handle(Input::PeerSaturated(*id));
+        }
+        let effects = handle(Input::PeerResponse { request: *id, response: Ok(PeerResponse::Ack) });
+        let [Effect::PeerResponse { is_saturated, .. }] = &effects[..] else { panic!("{effects:?}") };
+        assert_eq!((*traffic, *is_saturated), (expected, is_busy));
+    }
 }
 
 /// A round keeps the register that its prepare has found, and could propose on top of it after a collection.

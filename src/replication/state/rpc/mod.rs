@@ -44,6 +44,8 @@ pub(crate) struct PendingRpc {
     due_at: Instant,
     /// Whether a late response counts against the peer's health.
     is_prompt: bool,
+    /// Whether the response says that its sender is saturated.
+    pub(crate) is_saturated: bool,
     pub(crate) purpose: RpcPurpose,
 }
 
@@ -136,11 +138,10 @@ impl RpcPurpose {
             RpcPurpose::Propose(..) | RpcPurpose::Vote(..) | RpcPurpose::Ping(_) => Traffic::Request,
             RpcPurpose::QuorumRead(_) | RpcPurpose::Withdrawal => Traffic::Request,
             RpcPurpose::Hint(_) => Traffic::Hint,
-            RpcPurpose::Session(_, traffic) => *traffic,
+            RpcPurpose::Session(_, traffic) | RpcPurpose::Relayed(_, traffic) => *traffic,
             RpcPurpose::Recover(_) | RpcPurpose::CountHints(_) | RpcPurpose::HintPoll(_) => Traffic::Check,
             RpcPurpose::Gather(_) => Traffic::Check,
-            RpcPurpose::Copy(_) | RpcPurpose::Relayed(_) => Traffic::Repair,
-            RpcPurpose::Push(..) | RpcPurpose::ReadRepair => Traffic::Repair,
+            RpcPurpose::Copy(_) | RpcPurpose::Push(..) | RpcPurpose::ReadRepair => Traffic::Repair,
             RpcPurpose::Compare(_) | RpcPurpose::TransferCheck(_) | RpcPurpose::Gc(_) => Traffic::Check,
             RpcPurpose::Announcement | RpcPurpose::CopyCheck(_) | RpcPurpose::LagProbe(_) => Traffic::Check,
         }
@@ -181,7 +182,8 @@ impl ShardState {
         let time_upper_bound = matches!(purpose, RpcPurpose::Propose(..)).then(|| self.time_upper_bound());
         let is_second_hop = matches!(purpose, RpcPurpose::Propose(Requester::Peer(_), _));
         let sent_at = self.now.instant;
-        self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at, due_at, is_prompt, purpose });
+        let rpc = PendingRpc { to, peer, partition, sent_at, due_at, is_prompt, is_saturated: false, purpose };
+        self.rpcs.pending.insert(id, rpc);
         let sender = options.sender.unwrap_or_else(|| SenderState {
             layout: self.view.newest_layout_id(),
             reads_use_layout: self.view.reads_use_newest(),
@@ -269,10 +271,13 @@ impl ShardState {
         }
     }
 
-    /// Records that the peer core that is serving an RPC is saturated.
+    /// Records that the peer core that is serving an RPC is saturated, or its relay.
     pub(crate) fn on_peer_saturated(&mut self, id: PeerRequestId) {
-        if let Some(request) = self.rpcs.pending.get(&id) {
-            self.peers.on_saturated(request.peer, self.now.instant);
+        if let Some(request) = self.rpcs.pending.get_mut(&id) {
+            request.is_saturated = true;
+            if request.peer.0 == request.to {
+                self.peers.on_saturated(request.peer, self.now.instant);
+            }
             // Quorums form without the target, so this shard's request latency does not reveal the target's overload.
             self.throttle.is_target_saturated |= matches!(request.purpose, RpcPurpose::Hint(_));
         }
@@ -349,7 +354,10 @@ impl ShardState {
         match response {
             PeerResponse::Rejected(Rejection::LayoutMismatch(layout)) => self.effects.push(Effect::SyncLayout(*layout)),
             PeerResponse::Rejected(Rejection::StaleRound(round))
-                if !matches!(request.purpose, RpcPurpose::Gc(_) | RpcPurpose::PassedOn(_) | RpcPurpose::Relayed(_)) =>
+                if !matches!(
+                    request.purpose,
+                    RpcPurpose::Gc(_) | RpcPurpose::PassedOn(_) | RpcPurpose::Relayed(..)
+                ) =>
             {
                 self.fences.on_drained(request.partition, *round);
             }

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 use sloop_wire::types::{Instant, NodeId};
 
-use crate::ids::ClusterVersion;
-use crate::io::SenderState;
-use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
+use crate::ids::{ClusterVersion, TicketId};
+use crate::io::{Effect, SenderState};
+use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, Traffic};
 use crate::ring::Standing;
 use crate::state::ShardState;
 use crate::state::continuations::{ReplyTo, Requester, RpcPurpose};
@@ -55,19 +55,25 @@ impl ShardState {
         self.view.record(self.view.me).is_some_and(|record| record.standing == Standing::Leaving)
     }
 
-    /// Sends a peer's request on to `node`. The RPC always ends, so the response needs no timeout here.
+    /// Sends a peer's request on to `node`. The RPC always ends, so the response needs no timeout here. The request's
+    /// partition may belong to another shard.
     pub(crate) fn relay(&mut self, reply_to: ReplyTo, sender: SenderState, node: NodeId, request: PeerRequest) {
+        let Requester::Peer(ticket) = reply_to.requester else { unreachable!("only peers ask for a relay") };
         if node == self.view.me || self.node_verdict(node) >= Verdict::Unreachable {
             return self.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoRoute));
         }
         let timeout = reply_to.arrival.deadline.since(self.now.instant);
         let options = SendOptions { sender: Some(sender), timeout, is_repeat: false };
         let partition = request.partition(self.ring);
-        self.send_with(node, partition, request, RpcPurpose::Relayed(reply_to.requester), options);
+        // Barriers wait for comparisons, which must therefore not queue behind values.
+        let is_check = matches!(request, PeerRequest::Compare(_) | PeerRequest::Offer(_));
+        let traffic = if is_check { Traffic::Check } else { Traffic::Repair };
+        self.send_with(node, partition, request, RpcPurpose::Relayed(ticket, traffic), options);
     }
 
-    /// Returns the result of a relayed request to its sender.
-    pub(crate) fn on_relayed(&mut self, requester: Requester, result: PeerResult) {
-        self.respond(requester, result.unwrap_or(PeerResponse::Rejected(Rejection::NoRoute)));
+    /// Returns the result of a relayed request to its sender, which slows its hints down if the target `is_saturated`.
+    pub(crate) fn on_relayed(&mut self, ticket: TicketId, result: PeerResult, is_saturated: bool) {
+        let response = result.unwrap_or(PeerResponse::Rejected(Rejection::NoRoute));
+        self.effects.push(Effect::PeerResponse { ticket, response, is_saturated });
     }
 }

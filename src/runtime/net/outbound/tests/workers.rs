@@ -55,7 +55,7 @@ impl TestWorker {
 
     pub(super) fn respond(&mut self, ticket: TicketId, response: PeerResponse) {
         self.worker.refresh_clock();
-        self.worker.perform_all([Effect::PeerResponse { ticket, response }]);
+        self.worker.perform_all([Effect::PeerResponse { ticket, response, is_saturated: false }]);
     }
 }
 
@@ -196,6 +196,16 @@ fn request_for_another_core_is_relayed() {
     node.worker.on_message(WorkerMessage::RelayResponse { ticket, response: found(10), is_saturated: false });
     assert_eq!(peer.response(&mut node), (1, Ok(found(10))));
     assert!(node.take_requests().is_empty() && !node.worker.is_busy());
+}
+
+/// A request for another core expires, whereas a large value may take any time to reach another node.
+#[test]
+fn request_for_another_node_stays_on_its_core() {
+    let mut node = TestWorker::new().intercepting();
+    let mut peer = node.peer();
+    peer.request(1, &PeerRequest::Relay(NodeId(7), Box::new(fetch_of(CoreId(1)))));
+    node.run_until("the request arrives", |node| !node.other.is_empty() || !node.take_requests().is_empty());
+    assert!(node.other.is_empty());
 }
 
 #[test]

@@ -325,7 +325,7 @@ impl SimWorker {
         let delay = |request: &Request| self.queueing_delay(RequestSource::Peer(reply_to.addr), request, env);
         let arrival = Arrival::of_peer_request(now, &request, timeout_ms, delay);
         if arrival.has_expired(now, &request) {
-            self.respond(ticket, &PeerResponse::Rejected(request.expiry_rejection()), env);
+            self.respond(ticket, &PeerResponse::Rejected(request.expiry_rejection()), false, env);
         } else {
             self.feed(Input::PeerRequest { ticket, sender, request, arrival }, env);
         }
@@ -476,7 +476,9 @@ impl SimWorker {
                 }
                 self.request((to, partition), (id, sender, deadline), &request, env);
             }
-            Effect::PeerResponse { ticket, response } => self.respond(ticket, &response, env),
+            Effect::PeerResponse { ticket, response, is_saturated } => {
+                self.respond(ticket, &response, is_saturated, env)
+            }
             Effect::SyncLayout(layout_id) => {
                 if self.driver.should_report_mismatch(self.instant(env), layout_id) {
                     self.notify_members(MembersEvent::PeerLayoutDiffers(layout_id), env);
@@ -566,7 +568,7 @@ impl SimWorker {
         }
     }
 
-    fn respond(&mut self, ticket: TicketId, response: &PeerResponse, env: &mut Env) {
+    fn respond(&mut self, ticket: TicketId, response: &PeerResponse, is_saturated: bool, env: &mut Env) {
         let (reply_to, access, vote) = self.peer_requests.remove(&ticket).expect("a request gets one response");
         env.checker.observe(env.now, &Observation::PeerResponse { node: self.addr.node, access, response });
         let (addr, number) = (reply_to.addr, reply_to.request.0);
@@ -577,7 +579,8 @@ impl SimWorker {
             env.checker.on_vote(env.now, self.addr.node, &vote);
         }
         let mut frame = BytesMut::new();
-        peer::encode_peer_response(&mut frame, CorrelationId(number + 1), response, self.driver.is_saturated());
+        let is_saturated = is_saturated || self.driver.is_saturated();
+        peer::encode_peer_response(&mut frame, CorrelationId(number + 1), response, is_saturated);
         env.send_response(self.addr.node, reply_to, frame.freeze());
     }
 

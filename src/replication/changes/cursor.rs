@@ -4,7 +4,7 @@
 //! text     = partition in decimal, ".", base64url of: format u8 (1), cluster u64, hash of the prefix u64, replicas u8,
 //!            skipped u8, flags u8 (1 listing, 2 barrier, 4 layout), [flags u8 (1 after), [key]], [barrier],
 //!            [layout varint], count varint, members, checksum u32
-//! barrier  = id u64, polls u8, flags u8 (1 stale, 2 proof, 4 no gap, 8 total)
+//! barrier  = id u64, polls u8, flags u8 (1 stale, 2 proof, 4 no gap, 8 total, 16 layout), [layout varint]
 //! member   = node u64, generation varint, flags u8 (1 lost, 2 skipped, 4 witness, 8 target),
 //!            state u8 (0 unknown, 1 at, 2 finished), [position], [position of the target]
 //! position = boot varint, segment varint, offset varint
@@ -24,6 +24,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{ClusterId, Key, NodeId};
 
 use super::log::LogPosition;
+use crate::ring::View;
 
 const FORMAT: u8 = 1;
 const MIN_MEMBER_BYTES: usize = 11;
@@ -36,6 +37,7 @@ const IS_STALE: u8 = 1;
 const HAS_PROOF: u8 = 2;
 const HAS_NO_GAP: u8 = 4;
 const IS_TOTAL: u8 = 8;
+const HAS_PROOF_LAYOUT: u8 = 16;
 
 const IS_LOST: u8 = 1;
 const IS_SKIPPED: u8 = 2;
@@ -47,9 +49,9 @@ const HAS_TARGET: u8 = 8;
 pub struct ChangeCursor {
     /// While the existing keys are being listed: the partition, and the key after which it continues.
     pub listing: Option<(Partition, Option<Key>)>,
-    /// The lowest number of replicas that the cluster has had since the last complete page.
+    /// The lowest number of replicas that the cluster has had since the consumer last had all of every log.
     pub replicas: u8,
-    /// The number of the oldest layout that was in use at that page.
+    /// The number of the oldest layout that was in use at that time.
     pub layout: Option<u64>,
     /// Until the first complete page: the highest number of a partition's replicas that were [`ReadState::Unknown`].
     pub skipped: u8,
@@ -80,6 +82,8 @@ pub struct Proof {
     pub has_no_gap: bool,
     /// Everything that any node has.
     pub is_total: bool,
+    /// If all logs are witnesses, the number of the oldest layout that was in use.
+    pub layout: Option<u64>,
 }
 
 /// How far a consumer has read the log of one node.
@@ -152,6 +156,12 @@ impl ChangeCursor {
         }
     }
 
+    /// Records that the consumer has all of every log up to a time at which these layouts were in use.
+    pub(crate) fn forget_earlier_layouts(&mut self, view: &View) {
+        self.replicas = view.fewest_replicas();
+        self.layout = view.oldest_layout();
+    }
+
     /// Encodes the cursor as URL-safe text that is valid only for this cluster and prefix.
     pub fn encode(&self, cluster: ClusterId, prefix: &[u8]) -> String {
         let mut bytes = vec![FORMAT];
@@ -167,9 +177,16 @@ impl ChangeCursor {
             put_option(&mut bytes, after.as_ref(), put_key);
         }
         if let Some(Barrier { id, polls, is_stale, proof }) = self.barrier {
+            let layout = proof.and_then(|proof| proof.layout);
             let proof = proof.map(|it| HAS_PROOF | flag(it.has_no_gap, HAS_NO_GAP) | flag(it.is_total, IS_TOTAL));
             bytes.put_u64_le(id);
-            bytes.extend([polls, flag(is_stale, IS_STALE) | proof.unwrap_or(0)]);
+            bytes.extend([
+                polls,
+                flag(is_stale, IS_STALE) | proof.unwrap_or(0) | flag(layout.is_some(), HAS_PROOF_LAYOUT),
+            ]);
+            if let Some(layout) = layout {
+                put_varint(&mut bytes, layout);
+            }
         }
         if let Some(layout) = self.layout {
             put_varint(&mut bytes, layout);
@@ -262,8 +279,9 @@ fn get_cursor(partition: Partition, from: &mut Reader) -> Result<(u64, u64, Chan
 
 fn get_barrier(from: &mut Reader) -> Result<Barrier> {
     let (id, polls) = (from.u64("barrier")?, from.u8("polls")?);
-    let flags = from.flags("flags", IS_STALE | HAS_PROOF | HAS_NO_GAP | IS_TOTAL)?;
-    let proof = Proof { has_no_gap: flags & HAS_NO_GAP != 0, is_total: flags & IS_TOTAL != 0 };
+    let flags = from.flags("flags", IS_STALE | HAS_PROOF | HAS_NO_GAP | IS_TOTAL | HAS_PROOF_LAYOUT)?;
+    let layout = if flags & HAS_PROOF_LAYOUT == 0 { None } else { Some(from.varint("layout")?) };
+    let proof = Proof { has_no_gap: flags & HAS_NO_GAP != 0, is_total: flags & IS_TOTAL != 0, layout };
     Ok(Barrier { id, polls, is_stale: flags & IS_STALE != 0, proof: (flags & HAS_PROOF != 0).then_some(proof) })
 }
 
@@ -309,7 +327,7 @@ mod tests {
     #[test]
     fn barrier_survives_encoding() {
         let mut cursor = cursor();
-        let proof = Some(Proof { has_no_gap: true, is_total: false });
+        let proof = Some(Proof { has_no_gap: true, is_total: false, layout: Some(301) });
         cursor.barrier = Some(Barrier { id: 9, polls: 2, is_stale: true, proof });
         cursor.layout = Some(300);
         let target = Some(LogPosition { offset: 700, ..LogPosition::default() });

@@ -95,6 +95,10 @@ pub(super) fn advance(
         if proof.is_total && !barrier.is_stale {
             cursor.forget_losses();
         }
+        // Under load, no page may ever reach the ends of all logs.
+        if proof.layout.is_some() && proof.layout == cx.state.view.oldest_layout() && !cursor.has_losses() {
+            cursor.forget_earlier_layouts(&cx.state.view);
+        }
         if cursor.has_losses() && !barrier.is_stale {
             cursor.barrier = Some(barrier);
         }
@@ -195,7 +199,9 @@ impl Poll {
             member.is_witness = witnesses.contains(node) && member.is_being_read();
             member.target = None;
         }
-        cursor.barrier = Some(Barrier { proof: Some(Proof { has_no_gap, is_total }), ..barrier });
+        let reads_all = cursor.members.values().all(|log| log.is_witness || log.state == ReadState::Finished);
+        let layout = state.view.oldest_layout().filter(|_| reads_all);
+        cursor.barrier = Some(Barrier { proof: Some(Proof { has_no_gap, is_total, layout }), ..barrier });
         (status, true)
     }
 

@@ -289,7 +289,7 @@ impl PendingChanges {
         }
         // A node may be removed only while its keys keep a majority, so its log counts once it has left the layout.
         // That says nothing about the writes of a time with fewer replicas.
-        let has_grown = self.cursor.replicas < replica_count(view);
+        let has_grown = self.cursor.replicas < view.fewest_replicas();
         let lost = self
             .cursor
             .members
@@ -302,8 +302,7 @@ impl PendingChanges {
             on_loss(&mut self.cursor, voids_proof);
         }
         if !has_more && unresponsive == 0 && !self.cursor.has_losses() {
-            self.cursor.replicas = replica_count(view);
-            self.cursor.layout = oldest_layout(view);
+            self.cursor.forget_earlier_layouts(view);
             self.cursor.forget_losses();
         }
         if self.request.cursor.is_empty() {
@@ -363,16 +362,10 @@ fn new_cursor(view: &View) -> ChangeCursor {
     });
     ChangeCursor {
         replicas: u8::MAX,
-        layout: oldest_layout(view),
+        layout: view.oldest_layout(),
         members: members.collect(),
         ..ChangeCursor::default()
     }
-}
-
-/// Returns the number of the oldest layout that writes use, if a cursor has room for it.
-fn oldest_layout(view: &View) -> Option<u64> {
-    let oldest = view.change.as_ref().map_or(&view.layout, |change| &change.current);
-    (view.version >= ClusterVersion::SIXTH).then(|| oldest.id().number)
 }
 
 /// Adds the data directories that have joined since the cursor was returned, and marks those that are gone as lost. An
@@ -406,7 +399,7 @@ fn update_members(cursor: &mut ChangeCursor, view: &View) {
     }
     // A layout with fewer replicas may have come and gone since the last page.
     let missed = view.outgrown.iter().filter(|(_, last)| cursor.layout.is_some_and(|layout| layout <= **last));
-    cursor.replicas = missed.map(|(replicas, _)| *replicas).fold(cursor.replicas.min(replica_count(view)), u8::min);
+    cursor.replicas = missed.map(|(replicas, _)| *replicas).fold(cursor.replicas.min(view.fewest_replicas()), u8::min);
 }
 
 /// Records that the consumer has missed a part of a log, on which its proof may have relied.
@@ -420,11 +413,6 @@ fn on_loss(cursor: &mut ChangeCursor, voids_proof: bool) {
 fn too_few_members(members: usize, got: usize) -> ServerError {
     let narrow = |count| u8::try_from(count).unwrap_or(u8::MAX);
     ServerError::QuorumNotMet { needed: narrow(members.div_ceil(2).max(got + 1)), got: narrow(got) }
-}
-
-/// Returns the lowest number of replicas in a layout that writes use.
-fn replica_count(view: &View) -> u8 {
-    view.write_layouts().map(|layout| Quorums::of(layout).n).min().unwrap_or(1)
 }
 
 /// Returns the quorum of the consumer's reads: the default if it is at least a majority of all replicas.

@@ -219,8 +219,8 @@ pub struct Compare {
 pub enum TreeLevel {
     /// The root.
     Root,
-    /// The root, or 0 if the receiver knows that none of its copies has counted towards a quorum of the layout that
-    /// reads use. It needs cluster version 6.
+    /// The root, or an earlier one if the receiver knows that no copy has since counted towards a quorum of the layout
+    /// that reads use. It needs cluster version 6.
     CountedRoot,
     /// All [`LEAVES_PER_TREE`] leaves.
     Leaves,

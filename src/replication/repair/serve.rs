@@ -38,8 +38,10 @@ pub(crate) fn compare(state: &ShardState, compare: &Compare, trees: &MerkleTrees
     for (partition, digests) in compare.partitions.iter().zip(local.chunks_mut(compare.level.digests())) {
         if state.missing.contains(*partition) {
             digests[0] = !digests[0];
-        } else if compare.level == TreeLevel::CountedRoot && state.uncounted.contains(partition) {
-            digests[0] = 0;
+        } else if compare.level == TreeLevel::CountedRoot
+            && let Some(root) = state.counted_roots.get(partition)
+        {
+            digests[0] = *root;
         }
     }
     let is_match = combine_digests(&local) == compare.digest;

@@ -203,6 +203,18 @@ impl View {
         (0..count).map(move |index| layouts[index])
     }
 
+    /// Returns the lowest number of replicas in a layout that writes use.
+    pub(crate) fn fewest_replicas(&self) -> u8 {
+        let fewest = self.write_layouts().map(|layout| layout.replica_count()).min().unwrap_or(1);
+        u8::try_from(fewest).expect("the replica count is at most N")
+    }
+
+    /// Returns the number of the oldest layout that writes use, if the cursor of a change feed has room for it.
+    pub(crate) fn oldest_layout(&self) -> Option<u64> {
+        let oldest = self.change.as_ref().map_or(&self.layout, |change| &change.current);
+        (self.version >= ClusterVersion::SIXTH).then(|| oldest.id().number)
+    }
+
     /// Returns the layouts in each of which a Paxos round needs a majority.
     pub fn voting_layouts(&self) -> impl Iterator<Item = &Arc<Layout>> {
         self.write_layouts().take(if self.reads_use_newest() { 1 } else { 2 })

@@ -118,9 +118,10 @@ pub(crate) struct ShardState {
     pub(crate) sloppy_writes: SloppyWrites,
     pub(crate) recent_changes: RecentChanges,
     pub(crate) missing: MissingPartitions,
-    /// Partitions in which no copy on this node has counted towards a quorum of the layout that reads use: they were
-    /// empty, and this node has since been neither their replica there nor a fallback. Barriers need not gather them.
-    pub(crate) uncounted: BTreeSet<Partition>,
+    /// The Merkle roots that partitions had earlier, if this node has since been neither their replica in the layout that
+    /// reads use nor a fallback. Nothing that it has stored since has counted towards a quorum of that layout, so
+    /// barriers need not gather it.
+    pub(crate) counted_roots: BTreeMap<Partition, u64>,
     pub(crate) acceptor_statuses: AcceptorStatuses,
     pub(crate) ballots: Ballots,
     /// Partitions whose replicas have diverged, so that reads ask all replicas and repair them.
@@ -216,7 +217,7 @@ impl ShardState {
             ballots: Ballots::new(seed, proposer),
             acceptor_statuses: AcceptorStatuses::new(config.is_first_boot, &missing),
             missing: MissingPartitions::new(missing),
-            uncounted: BTreeSet::new(),
+            counted_roots: BTreeMap::new(),
             divergence: DivergentKeys::default(),
             hedge_budget: HedgeBudget::new(if config.avoids_slow_nodes { config.hedge_percent } else { 0 }),
             throttle: Throttle::new(now.instant, config.background_rate),
@@ -281,7 +282,7 @@ impl ShardState {
         self.peers.set_members(&view.members.iter().map(|member| (member.node, member.rtt)).collect());
         if view.layout.id() != self.view.layout.id() {
             self.sync_proofs.clear(self.now.instant);
-            self.uncounted.retain(|partition| !view.layout.is_replica(view.me, *partition));
+            self.counted_roots.retain(|partition, _| !view.layout.is_replica(view.me, *partition));
         }
         if view.member(view.me).is_some_and(|own| own.is_rolled_back) {
             self.on_rollback();
@@ -416,7 +417,7 @@ impl ShardState {
             return None;
         }
         if counted {
-            self.uncounted.remove(&self.ring.partition(&key));
+            self.counted_roots.remove(&self.ring.partition(&key));
         }
         let counted = counted || self.hints.is_counted(target, &key);
         let lsn = self.append_metadata(key.clone(), Mutation::Hint(Hint { target, counted }));

@@ -70,7 +70,9 @@ impl Cleanup {
         if state.hints.oldest().is_none() {
             let is_empty =
                 |partition: &&Partition| trees.summary(**partition).keys == 0 && !state.missing.contains(**partition);
-            state.uncounted.extend(self.unreplicated_partitions.iter().filter(is_empty));
+            state
+                .counted_roots
+                .extend(self.unreplicated_partitions.iter().filter(is_empty).map(|partition| (*partition, 0)));
         }
         let now = state.now.instant;
         // A session leaves out the keys that have hints.

@@ -85,6 +85,9 @@ impl Transfers {
     /// restart, then need no session.
     pub(crate) fn on_tick(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
         let Some(step) = self.step else { return };
+        if !self.awaiting_root_check.is_empty() {
+            pin_counted_roots(state, trees);
+        }
         for ((node, _), partitions) in std::mem::take(&mut self.awaiting_root_check) {
             let partitions: Arc<[Partition]> = partitions.into();
             let local_roots = local_digests(trees, &partitions, TreeLevel::Root);
@@ -195,6 +198,19 @@ impl Transfers {
 /// Returns whether a layout change is in its gather step, and the disk is full.
 pub(crate) fn gathers_on_full_disk(state: &ShardState) -> bool {
     state.throttle.is_disk_full && state.view.change.as_ref().is_some_and(|change| change.step == ChangeStep::Gather)
+}
+
+/// Keeps the transfers from changing the roots that barriers see, which would then gather the partial copies again and
+/// again. This matters for the partitions that are not known to have been empty, as after a restart.
+fn pin_counted_roots(state: &mut ShardState, trees: &MerkleTrees) {
+    // A copy that has counted may not be in the tree yet, but then its hint is still there.
+    if !state.view.defers_pending_layout() || state.hints.oldest().is_some() {
+        return;
+    }
+    let is_gained = |partition: &Partition| !state.is_replica(*partition) && !state.missing.contains(*partition);
+    for partition in Vec::from_iter(state.partitions().filter(is_gained)) {
+        state.counted_roots.entry(partition).or_insert(trees.summary(partition).root);
+    }
 }
 
 fn copies(step: ChangeStep) -> bool {

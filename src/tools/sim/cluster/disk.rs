@@ -34,6 +34,8 @@ pub(crate) struct SimStorage {
     pub changes: ChangeLog<SimFiles>,
     /// Whether a fault has ever hit the change log.
     pub has_change_log_fault: bool,
+    /// Whether every page of the change log says that there is more, as when the writers outrun the consumer.
+    pub is_log_endless: bool,
     /// Whether segment allocations and flushes fail for lack of space.
     pub is_full: bool,
     /// Additional latency of each fsync.

@@ -264,6 +264,11 @@ impl Script {
             [action @ ("hold" | "release"), "transfers"] => {
                 self.world.cluster.env.network.holds_transfers = *action == "hold";
             }
+            ["outrun", "the", "consumer"] => {
+                for node in &mut self.world.cluster.nodes {
+                    node.store.is_log_endless = true;
+                }
+            }
             ["heal"] => self.heal(),
             _ => panic!("unknown command: {}", command.join(" ")),
         }

@@ -38,6 +38,7 @@
 //! > admin zone replica2 eu/a at replica1 / admin replicas 5 at replica1
 //! > admin commit at replica1    requests and admin commands take 500 ms of virtual time, or none with "at once"
 //! > hold transfers / release transfers
+//! > outrun the consumer         from here on, no page reaches the end of a change log
 //! > consume the feed            the consumer of `cluster feed` reads until a page is complete, and stops
 //! > catch up -> passed / pass a barrier -> waits for replica1
 //! > wait 2s / wait until quiescent / wait until cleaned up / wait until replica2 has exited

@@ -420,7 +420,11 @@ impl SimWorker {
         if env.rng.per_mille(300) {
             query.max_bytes = 0;
         }
-        let page = store.change_log().read(&query).expect("simulated reads do not fail");
+        let mut page = store.change_log().read(&query).expect("simulated reads do not fail");
+        if store.is_log_endless {
+            page.end = page.log_end();
+            page.has_more = true;
+        }
         if page.is_lost {
             let has_fault = store.has_change_log_fault || env.config.change_retention < Some(Duration::MAX);
             env.checker.observe(env.now, &Observation::Feed(FeedEvent::LogLost { node: self.addr.node, has_fault }));

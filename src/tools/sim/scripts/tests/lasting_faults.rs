@@ -1,6 +1,7 @@
 //! Requests, barriers and layout changes during a fault that does not end.
 
 use super::check;
+use super::repair::{cluster, perform};
 
 #[test]
 fn writes_succeed_while_two_dead_replicas_are_removed() {
@@ -235,6 +236,40 @@ fn feed_needs_the_log_of_a_layout_that_came_and_went() {
              > catch up -> passed"
         ));
     }
+}
+
+#[test]
+fn catch_up_under_load_forgets_an_earlier_number_of_replicas() {
+    check(
+        "cluster feed
+         > admin replicas 1 at replica1
+         > admin commit at replica1
+         > wait until quiescent
+         > consume the feed
+         > put k 1 at replica1 -> written
+         > outrun the consumer
+         > admin replicas 3 at replica1
+         > admin commit at replica1
+         > wait until quiescent
+         > catch up -> passed
+         > kill replica3
+         > wait 3s
+         > catch up -> passed",
+    );
+}
+
+#[test]
+fn new_replica_that_has_restarted_is_gathered_only_once() {
+    let mut script = cluster("nodes=4 partitions=1 feed");
+    perform(&mut script, "put a 1 at replica1 / admin leave replica3 at replica1 / hold transfers");
+    perform(&mut script, "admin commit at replica1 / put b 1 at replica1 / kill spare1 / start spare1 / wait 3s");
+    let mut has_session = |key: &str| {
+        perform(&mut script, &format!("put {key} 1 at replica1"));
+        let start = script.world.cluster.env.trace.lines().len();
+        assert_eq!(script.perform(&["pass", "a", "barrier"]).result, "passed");
+        script.world.cluster.env.trace.lines()[start..].iter().any(|line| line.contains("compare the leaves"))
+    };
+    assert_eq!(["c", "d"].map(&mut has_session), [true, false]);
 }
 
 #[test]

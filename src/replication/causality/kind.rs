@@ -5,6 +5,7 @@ use std::sync::Arc;
 use sloop_wire::message::Field;
 use sloop_wire::types::Value;
 
+use super::nominal_sizes::{FLOOR_BYTES, KEY_TTL_BYTES, SUM_BYTES};
 use super::{CounterFloor, KeyTtl, Register, Removals, Sum, Version};
 
 /// What a [`Version`] is. Unlike a value, its kind is part of the key's [head](super::VersionSet::head), so listings
@@ -41,8 +42,8 @@ impl Kind {
             Kind::Plain => 0,
             Kind::Register(register) => register.bytes(),
             Kind::Field(name) | Kind::OldCounter(name) => name.len(),
-            Kind::Sum(name, _) | Kind::Base(name, _) => name.len() + size_of::<Sum>(),
-            Kind::KeyTtl(lifetime, floors) => size_of_val(lifetime) + size_of_val(&**floors),
+            Kind::Sum(name, _) | Kind::Base(name, _) => name.len() + SUM_BYTES,
+            Kind::KeyTtl(_, floors) => KEY_TTL_BYTES + floors.len() * FLOOR_BYTES,
             Kind::Removals(removals) => removals.bytes(),
             Kind::RemovedOldCounter(name, entries) => name.len() + entries.len(),
         }
@@ -97,5 +98,28 @@ impl Version {
             Kind::KeyTtl(..) => Some(Field { name: Arc::default(), is_counter: false }),
             _ => Some(Field { name: Arc::clone(self.name()?), is_counter: self.is_counter() }),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_wire::types::{ActorId, WallTime};
+
+    use super::*;
+    use crate::causality::OperationResult;
+    use crate::causality::key_ttl::RemovedTtl;
+
+    #[test]
+    fn sizes_are_those_in_stored_merkle_trees() {
+        let floor = CounterFloor { actor: ActorId(1), start: 1, through: 1, total: 1 };
+        let lifetime = KeyTtl { since: WallTime(1), until: WallTime(2) };
+        let kinds = [
+            Kind::Register(Box::default()),
+            Kind::Register(Box::new(Register { results: vec![OperationResult::default()], ..Register::default() })),
+            Kind::Base("a".into(), 1),
+            Kind::KeyTtl(lifetime, [floor].into()),
+            Kind::Removals(Box::new(Removals::new(vec![floor], vec![RemovedTtl { before: 1, lifetime }]))),
+        ];
+        assert_eq!(kinds.map(|kind| kind.bytes()), [80, 184, 33, 64, 72]);
     }
 }

@@ -24,6 +24,7 @@
 
 mod version;
 mod kind;
+mod nominal_sizes;
 mod sized_versions;
 mod history;
 mod version_set;

@@ -12,11 +12,9 @@ use sloop_wire::message::EditError;
 use sloop_wire::types::{ActorId, Dot, NodeId, Value, WallTime};
 use smallvec::SmallVec;
 
+use super::nominal_sizes::{REGISTER_BYTES, RESULT_BYTES};
 use super::{CausalHistory, DotRange, Kind, Version, VersionExtras, VersionSet};
 use crate::limits::DEDUP_WINDOW;
-
-/// The size that a result counts as, without its values. Stored Merkle trees include it, so it must never change.
-const RESULT_BYTES: usize = 104;
 
 /// A Paxos ballot, which covers all keys of a partition. The default is lower than any ballot in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -147,7 +145,7 @@ impl Register {
     pub(super) fn bytes(&self) -> usize {
         let previous: usize = self.results.iter().flat_map(|result| &result.previous).map(Value::len).sum();
         let fields: usize = self.results.iter().flat_map(|result| &result.fields).map(|fields| fields.len()).sum();
-        size_of::<Register>() + self.results.len() * RESULT_BYTES + previous + fields
+        REGISTER_BYTES + self.results.len() * RESULT_BYTES + previous + fields
     }
 
     /// Builds the versions that store this register. `counter` numbers the proposals of the ballot's proposer, from 1.

@@ -12,6 +12,7 @@ use smallvec::SmallVec;
 
 use super::digest::Digest;
 use super::key_ttl::{self, Expiries, RemovedTtl};
+use super::nominal_sizes::{FLOOR_BYTES, REMOVED_TTL_BYTES};
 use super::sums::SumId;
 use super::{Context, CounterFloor, CreatedVersion, DotRange, Kind, Supersedes, Version, VersionSet, Write};
 
@@ -127,7 +128,7 @@ impl Removals {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        size_of_val(&*self.floors) + size_of_val(&*self.ttls)
+        self.floors.len() * FLOOR_BYTES + self.ttls.len() * REMOVED_TTL_BYTES
     }
 
     #[inline]

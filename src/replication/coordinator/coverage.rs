@@ -87,8 +87,8 @@ impl Coverage<'_> {
         blamed.into_iter().find(|nodes| !nodes.is_empty()).unwrap_or_else(|| vec![self.view.me])
     }
 
-    /// Returns whether a replica has the writes from before the last layout change. If it has abandoned the gather step,
-    /// it is enough that it has gathered a replica that has completed it.
+    /// Returns whether a replica has the writes from before the last layout change. If it has abandoned the gather
+    /// step, it is enough that it has gathered a replica that has completed it.
     fn has_earlier_writes(&self, layout: &Layout, partition: Partition, replica: NodeId) -> bool {
         let Some(own) = self.view.abandonment(replica).filter(|own| !own.is_made_up) else { return true };
         // A source that has made up for the same step may have done so after it was gathered.

@@ -103,7 +103,7 @@ impl Gathering {
         self.poll(state);
     }
 
-    /// Gathers from all holders if this node has abandoned a gather step and has space again, and reports when it is done.
+    /// Gathers from all holders if this node has abandoned a gather step and has space again, and reports the end.
     pub(super) fn make_up(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
         let Some(Abandonment { layout, is_made_up: false }) = state.view.abandonment(state.view.me) else { return };
         if state.now.instant < self.next_make_up || state.throttle.is_disk_full || !can_gather(state) {

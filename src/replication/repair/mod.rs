@@ -165,6 +165,7 @@ impl Repair {
         self.cleanup.on_tick(state, trees, self.sessions.values().map(|session| session.partition));
         self.transfers.on_tick(state, trees);
         self.give_up_if_full(state);
+        self.make_way_if_full(state);
         self.gathering.make_up(state, trees);
         self.resume_sessions(state);
         self.start_sessions(state, trees);
@@ -176,6 +177,21 @@ impl Repair {
         if gathers_on_full_disk(state) && self.sessions.values().any(is_writing) {
             self.transfers.abandon();
             self.sessions.retain(|_, session| session.kind != SessionKind::Transfer);
+        }
+    }
+
+    /// Ends the sessions that hold a partition which the gather step needs, since they wait for space.
+    fn make_way_if_full(&mut self, state: &ShardState) {
+        if !gathers_on_full_disk(state) {
+            return;
+        }
+        let is_in_the_way = |_: &SessionId, session: &mut Session| {
+            session.kind != SessionKind::Transfer && self.transfers.needs(session.partition)
+        };
+        for (_, session) in self.sessions.extract_if(.., is_in_the_way) {
+            if session.barrier.is_some() {
+                self.gathering.finish(session.peer_replica(), None);
+            }
         }
     }
 

@@ -118,8 +118,8 @@ pub(crate) struct ShardState {
     pub(crate) sloppy_writes: SloppyWrites,
     pub(crate) recent_changes: RecentChanges,
     pub(crate) missing: MissingPartitions,
-    /// The Merkle roots that partitions had earlier, if this node has since been neither their replica in the layout that
-    /// reads use nor a fallback. Nothing that it has stored since has counted towards a quorum of that layout, so
+    /// The Merkle roots that partitions had earlier, if this node has since been neither their replica in the layout
+    /// that reads use nor a fallback. Nothing that it has stored since has counted towards a quorum of that layout, so
     /// barriers need not gather it.
     pub(crate) counted_roots: BTreeMap<Partition, u64>,
     pub(crate) acceptor_statuses: AcceptorStatuses,

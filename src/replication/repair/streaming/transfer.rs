@@ -140,6 +140,11 @@ impl Transfers {
         }
     }
 
+    /// Returns whether a partition has yet to be copied from some source.
+    pub(crate) fn needs(&self, partition: Partition) -> bool {
+        self.remaining.range(sources_of(partition)).next().is_some()
+    }
+
     /// Returns the sources that may be copied now.
     pub(crate) fn due(&self, state: &ShardState) -> impl Iterator<Item = PeerReplica> {
         let due = self.remaining.iter().filter(|(_, not_before)| state.now.instant >= **not_before);

@@ -38,6 +38,8 @@ pub(crate) struct SimStorage {
     pub is_log_endless: bool,
     /// Whether segment allocations and flushes fail for lack of space.
     pub is_full: bool,
+    /// Whether only the reserve is left, so that puts are rejected but the node can still write.
+    pub is_out_of_space: bool,
     /// Additional latency of each fsync.
     pub fsync_delay: Duration,
     /// Additional latency of the fsyncs that start in this first part of a second.

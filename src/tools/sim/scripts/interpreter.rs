@@ -216,6 +216,10 @@ impl Script {
             }
             ["resume", nodes @ ..] => self.each(nodes, |world, index| world.cluster.resume(index)),
             ["lose", "the", "disk", "of", node] => self.each(&[node], |world, index| world.cluster.lose_disk(index)),
+            ["leave", "only", "the", "reserve", "of", nodes @ ..] => {
+                self.each(nodes, |world, index| world.cluster.nodes[index].store.is_out_of_space = true);
+                self.each(nodes, |world, index| world.cluster.record_fault(index));
+            }
             ["fill", "the", "disk", "of", nodes @ ..] => {
                 self.each(nodes, |world, index| world.cluster.nodes[index].store.is_full = true)
             }

@@ -30,6 +30,7 @@
 //! > snapshot / revert replica2   puts its memory and its disk back, like a hypervisor
 //! > lose the disk of replica2 / fill the disk of replica2 / corrupt k at replica2
 //! > fail the next write of replica2 replica3    their WALs stay failed until a restart
+//! > leave only the reserve of replica2          its disk rejects puts, but takes everything else
 //! > accept the loss at replica2  lets it drop corrupt keys that other replicas may lack
 //! > fix the disk of replica2     makes its corrupt keys readable again
 //! > clock of replica1 is 3600s ahead / clock of replica1 is 600s behind

@@ -124,6 +124,9 @@ impl SimWorker {
                 if let Some(retention) = env.config.change_retention {
                     store.change_log().maintain(env.clocks(self.addr.node).wall, retention, u64::MAX);
                 }
+                if store.is_out_of_space {
+                    self.driver.engine.set_headroom(0);
+                }
                 self.on_tick(number, env);
             }
             CoreEvent::Timers(due) if self.timer == Some(due) => {

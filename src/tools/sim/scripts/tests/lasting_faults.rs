@@ -363,3 +363,35 @@ fn replica_that_has_abandoned_the_gather_step_needs_only_one_that_has_completed_
          > stored k at replica2 -> 1"
     ));
 }
+
+#[test]
+fn barrier_waits_for_full_replicas_that_lack_a_write_after_a_removal() {
+    check(
+        "cluster nodes=4 feed hints=off
+         > leave only the reserve of replica2 replica3
+         > wait 2s
+         > put k 1 at replica1 -> written
+         > kill spare1
+         > wait 5s
+         > admin remove spare1 at replica1
+         > admin commit at replica1
+         > wait 8s
+         > step at replica1 -> no change
+         > pass a barrier -> waits for",
+    );
+}
+
+#[test]
+fn repair_that_waits_for_space_does_not_hold_up_a_change() {
+    check(
+        "cluster hints=off anti-entropy=1s
+         > leave only the reserve of replica3
+         > wait 2s
+         > put k 1 at replica1 -> written
+         > join new1 by replica1
+         > wait 10s
+         > admin commit at replica1
+         > wait 10s
+         > step at replica3 -> no change",
+    );
+}

@@ -106,7 +106,9 @@ impl Gathering {
     /// Gathers from all holders if this node has abandoned a gather step and has space again, and reports the end.
     pub(super) fn make_up(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
         let Some(Abandonment { layout, is_made_up: false }) = state.view.abandonment(state.view.me) else { return };
-        if state.now.instant < self.next_make_up || state.throttle.is_disk_full || !can_gather(state) {
+        // A replacement inherits the abandonment, and waits for its transfers.
+        let is_able = !state.throttle.is_disk_full && !state.has_lost_data();
+        if state.now.instant < self.next_make_up || !is_able || !can_gather(state) {
             return;
         }
         self.next_make_up = state.now.instant + STEP_REPORT_INTERVAL;

@@ -364,13 +364,15 @@ fn replica_that_has_abandoned_the_gather_step_needs_only_one_that_has_completed_
     ));
 }
 
+/// A full replica gives up after its first page, which has room for only one of the values.
 #[test]
 fn barrier_waits_for_full_replicas_that_lack_a_write_after_a_removal() {
     check(
-        "cluster nodes=4 feed hints=off
+        "cluster nodes=4 partitions=1 feed hints=off
          > leave only the reserve of replica2 replica3
          > wait 2s
-         > put k 1 at replica1 -> written
+         > put j 1 kib=300 at replica1 -> written
+         > put k 1 kib=300 at replica1 -> written
          > kill spare1
          > wait 5s
          > admin remove spare1 at replica1

@@ -118,3 +118,26 @@ fn reverse_range_merges_replicas_that_have_missed_writes_and_deletes() {
         ));
     }
 }
+
+/// The page of replica2 ends at key 4 and that of replica3 at key 1. Only replica2 has the key 3 between them.
+#[test]
+fn reverse_range_ends_with_the_shortest_replica_page() {
+    check(
+        r#"cluster hints=off
+> put {t}0 0 at replica1
+> put {t}1 1 at replica1
+> put {t}2 2 at replica1
+> put {t}4 4 at replica1
+> put {t}5 5 at replica1
+> clog replica1 to replica3
+> put {t}3 3 at replica1 -> written
+> heal
+> clog replica1 to replica2
+> delete {t}4 at replica1 -> written
+> delete {t}5 at replica1 -> written
+> kill replica1
+> stored {t}3 at replica3 -> nothing
+> stored {t}4 at replica2 -> 4
+> list {t} reverse limit 2 at replica3 -> listed nothing, and more"#,
+    );
+}

@@ -3,7 +3,7 @@
 use sloop_replication::codec::peer::{decode_peer_response, encode_peer_request};
 use sloop_replication::ids::TicketId;
 use sloop_replication::io::arrival::Arrival;
-use sloop_replication::peer::Rejection;
+use sloop_replication::peer::{Compare, Rejection, TreeLevel};
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, Request, RequestOptions, SendTime};
 
 use super::*;
@@ -203,7 +203,9 @@ fn request_for_another_core_is_relayed() {
 fn request_for_another_node_stays_on_its_core() {
     let mut node = TestWorker::new().intercepting();
     let mut peer = node.peer();
-    peer.request(1, &PeerRequest::Relay(NodeId(7), Box::new(fetch_of(CoreId(1)))));
+    let partitions = [ring().partition(&key_of(CoreId(1)))].into();
+    let compare = PeerRequest::Compare(Compare { partitions, level: TreeLevel::Root, digest: 0, cutoff: None });
+    peer.request(1, &PeerRequest::Relay(NodeId(7), Box::new(compare)));
     node.run_until("the request arrives", |node| !node.other.is_empty() || !node.take_requests().is_empty());
     assert!(node.other.is_empty());
 }

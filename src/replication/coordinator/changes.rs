@@ -8,6 +8,7 @@
 //! A page continues in `catch_up.rs` on request, or if a log was lost and the page reaches the ends of all logs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::message::{ChangedKeys, ListChanges, ListKeys, Outcome, Reply, Request, RequestOptions, ServerError};
@@ -44,8 +45,8 @@ pub(super) struct PendingChanges {
     /// The members that have been asked and have not responded, each with whether it is worth waiting for.
     in_flight: BTreeMap<NodeId, bool>,
     pages: BTreeMap<NodeId, LogPage>,
-    /// The members that had left the layout before they were asked, so that their logs have ended.
-    leavers: BTreeSet<NodeId>,
+    /// The view before the members were asked. Their pages are at least as new.
+    asked_in: Arc<View>,
     /// The page, while it waits for a poll of the shards.
     poll: Option<(ChangedKeys, Box<Poll>)>,
 }
@@ -70,8 +71,8 @@ impl PendingChanges {
         if !cursor.members.is_empty() {
             update_members(&mut cursor, view);
         }
-        let leavers = cursor.members.keys().copied().filter(|node| has_left_layout(view, *node)).collect();
-        Ok(PendingChanges { request, cursor, in_flight: BTreeMap::new(), pages: BTreeMap::new(), leavers, poll: None })
+        let asked_in = Arc::clone(&state.view);
+        Ok(PendingChanges { request, cursor, in_flight: BTreeMap::new(), pages: BTreeMap::new(), asked_in, poll: None })
     }
 
     /// Lists the next existing keys, or else asks the members for their logs.
@@ -229,7 +230,7 @@ impl PendingChanges {
     fn catch_up(&mut self, cx: &mut RequestContext, mut page: ChangedKeys, responsive: BTreeSet<NodeId>) -> Progress {
         let is_wanted = self.request.is_catching_up() || (page.is_complete() && self.cursor.has_losses());
         if is_wanted && self.cursor.listing.is_none() {
-            match catch_up::advance(cx, &mut self.cursor, &self.request.prefix, responsive, &page) {
+            match catch_up::advance(cx, &mut self.cursor, &self.request.prefix, responsive, &page, &self.asked_in) {
                 Step::Reply(status) => page.catch_up = Some(status),
                 Step::Poll(poll) => {
                     self.poll = Some((page, poll));
@@ -282,13 +283,13 @@ impl PendingChanges {
             voids_proof |= is_lost && member.is_witness;
             let position = blocks.last().map_or(start, |block| block.end);
             member.approach_target(position, if is_at_end || has_targets { log_end } else { None });
-            let has_ended = is_at_end && self.leavers.contains(node);
+            let has_ended = is_at_end && has_left_layout(&self.asked_in, *node);
             member.state = if has_ended { ReadState::Finished } else { ReadState::At(position) };
             keys.extend(blocks.into_iter().flat_map(|block| block.keys));
         }
         // A node may be removed only while its keys keep a majority, so its log counts once it has left the layout.
         // That says nothing about the writes of a time with fewer replicas.
-        let has_grown = self.cursor.replicas < replica_count(view);
+        let has_grown = self.cursor.replicas < view.fewest_replicas();
         let lost = self
             .cursor
             .members
@@ -301,8 +302,7 @@ impl PendingChanges {
             on_loss(&mut self.cursor, voids_proof);
         }
         if !has_more && unresponsive == 0 && !self.cursor.has_losses() {
-            self.cursor.replicas = replica_count(view);
-            self.cursor.layout = oldest_layout(view);
+            self.cursor.forget_earlier_layouts(view);
             self.cursor.forget_losses();
         }
         if self.request.cursor.is_empty() {
@@ -362,16 +362,10 @@ fn new_cursor(view: &View) -> ChangeCursor {
     });
     ChangeCursor {
         replicas: u8::MAX,
-        layout: oldest_layout(view),
+        layout: view.oldest_layout(),
         members: members.collect(),
         ..ChangeCursor::default()
     }
-}
-
-/// Returns the number of the oldest layout that writes use, if a cursor has room for it.
-fn oldest_layout(view: &View) -> Option<u64> {
-    let oldest = view.change.as_ref().map_or(&view.layout, |change| &change.current);
-    (view.version >= ClusterVersion::SIXTH).then(|| oldest.id().number)
 }
 
 /// Adds the data directories that have joined since the cursor was returned, and marks those that are gone as lost. An
@@ -405,7 +399,7 @@ fn update_members(cursor: &mut ChangeCursor, view: &View) {
     }
     // A layout with fewer replicas may have come and gone since the last page.
     let missed = view.outgrown.iter().filter(|(_, last)| cursor.layout.is_some_and(|layout| layout <= **last));
-    cursor.replicas = missed.map(|(replicas, _)| *replicas).fold(cursor.replicas.min(replica_count(view)), u8::min);
+    cursor.replicas = missed.map(|(replicas, _)| *replicas).fold(cursor.replicas.min(view.fewest_replicas()), u8::min);
 }
 
 /// Records that the consumer has missed a part of a log, on which its proof may have relied.
@@ -419,11 +413,6 @@ fn on_loss(cursor: &mut ChangeCursor, voids_proof: bool) {
 fn too_few_members(members: usize, got: usize) -> ServerError {
     let narrow = |count| u8::try_from(count).unwrap_or(u8::MAX);
     ServerError::QuorumNotMet { needed: narrow(members.div_ceil(2).max(got + 1)), got: narrow(got) }
-}
-
-/// Returns the lowest number of replicas in a layout that writes use.
-fn replica_count(view: &View) -> u8 {
-    view.write_layouts().map(|layout| Quorums::of(layout).n).min().unwrap_or(1)
 }
 
 /// Returns the quorum of the consumer's reads: the default if it is at least a majority of all replicas.
@@ -461,7 +450,7 @@ mod tests {
             let [mut view, ..] = View::three_nodes(ReplicationConfig::default());
             let mut cursor = new_cursor(&view);
             let node = NodeId::from_name("joined");
-            view.records = [NodeRecord { node, generation, standing }].into();
+            view.records = [NodeRecord { node, generation, standing, abandonment: None }].into();
             update_members(&mut cursor, &view);
             assert_eq!(
                 cursor.members[&node],

@@ -413,7 +413,9 @@ impl Worker {
                 let outbound = OutboundRequest { id, sender, deadline, request: &request, traffic };
                 self.send_peer_request(to, &outbound);
             }
-            Effect::PeerResponse { ticket, response } => self.respond(ticket, response),
+            Effect::PeerResponse { ticket, response, is_saturated } => {
+                self.complete_peer_request(ticket, response, is_saturated || self.parts.driver.is_saturated());
+            }
             Effect::SyncLayout(layout_id) => self.report_layout_mismatch(layout_id),
             Effect::Load { load, key, mode } => self.fetches.extend(self.parts.driver.load(load, key, mode)),
             Effect::Scan { id, scan } => {
@@ -433,7 +435,10 @@ impl Worker {
                 // The shard repeats this too.
                 let _ = self.parts.notices.try_send(Notice::CleanedUp { core: self.parts.id, layout_id });
             }
-            // And this.
+            // And these.
+            Effect::Abandonment(abandonment) => {
+                let _ = self.parts.notices.try_send(Notice::Abandonment { core: self.parts.id, abandonment });
+            }
             Effect::RolledBack => _ = self.parts.notices.try_send(Notice::RolledBack),
             Effect::Lags(lags) => _ = self.parts.notices.try_send(Notice::Lags { core: self.parts.id, lags }),
             Effect::Append(append) => {

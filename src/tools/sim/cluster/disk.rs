@@ -34,8 +34,12 @@ pub(crate) struct SimStorage {
     pub changes: ChangeLog<SimFiles>,
     /// Whether a fault has ever hit the change log.
     pub has_change_log_fault: bool,
+    /// Whether every page of the change log says that there is more, as when the writers outrun the consumer.
+    pub is_log_endless: bool,
     /// Whether segment allocations and flushes fail for lack of space.
     pub is_full: bool,
+    /// Whether only the reserve is left, so that puts are rejected but the node can still write.
+    pub is_out_of_space: bool,
     /// Additional latency of each fsync.
     pub fsync_delay: Duration,
     /// Additional latency of the fsyncs that start in this first part of a second.

@@ -216,8 +216,16 @@ impl Script {
             }
             ["resume", nodes @ ..] => self.each(nodes, |world, index| world.cluster.resume(index)),
             ["lose", "the", "disk", "of", node] => self.each(&[node], |world, index| world.cluster.lose_disk(index)),
+            ["leave", "only", "the", "reserve", "of", nodes @ ..] => {
+                self.each(nodes, |world, index| world.cluster.nodes[index].store.is_out_of_space = true);
+                self.each(nodes, |world, index| world.cluster.record_fault(index));
+            }
             ["fill", "the", "disk", "of", nodes @ ..] => {
                 self.each(nodes, |world, index| world.cluster.nodes[index].store.is_full = true)
+            }
+            ["fail", "the", "next", "write", "of", nodes @ ..] => {
+                self.each(nodes, |world, index| world.cluster.nodes[index].fail_next_wal_write(CoreId(0)));
+                self.each(nodes, |world, index| world.cluster.record_fault(index));
             }
             ["delay", "the", "fsyncs", "of", node, "by", time] => {
                 self.each(&[node], |world, index| world.cluster.nodes[index].store.fsync_delay = duration(time))
@@ -259,6 +267,11 @@ impl Script {
             }
             [action @ ("hold" | "release"), "transfers"] => {
                 self.world.cluster.env.network.holds_transfers = *action == "hold";
+            }
+            ["outrun", "the", "consumer"] => {
+                for node in &mut self.world.cluster.nodes {
+                    node.store.is_log_endless = true;
+                }
             }
             ["heal"] => self.heal(),
             _ => panic!("unknown command: {}", command.join(" ")),

@@ -29,6 +29,8 @@
 //! > power off replica2 / take an image of replica2 / restore replica2 (kills it, and puts the image on its disk)
 //! > snapshot / revert replica2   puts its memory and its disk back, like a hypervisor
 //! > lose the disk of replica2 / fill the disk of replica2 / corrupt k at replica2
+//! > fail the next write of replica2 replica3    their WALs stay failed until a restart
+//! > leave only the reserve of replica2          its disk rejects puts, but takes everything else
 //! > accept the loss at replica2  lets it drop corrupt keys that other replicas may lack
 //! > fix the disk of replica2     makes its corrupt keys readable again
 //! > clock of replica1 is 3600s ahead / clock of replica1 is 600s behind
@@ -37,6 +39,7 @@
 //! > admin zone replica2 eu/a at replica1 / admin replicas 5 at replica1
 //! > admin commit at replica1    requests and admin commands take 500 ms of virtual time, or none with "at once"
 //! > hold transfers / release transfers
+//! > outrun the consumer         from here on, no page reaches the end of a change log
 //! > consume the feed            the consumer of `cluster feed` reads until a page is complete, and stops
 //! > catch up -> passed / pass a barrier -> waits for replica1
 //! > wait 2s / wait until quiescent / wait until cleaned up / wait until replica2 has exited

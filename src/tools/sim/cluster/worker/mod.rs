@@ -124,6 +124,9 @@ impl SimWorker {
                 if let Some(retention) = env.config.change_retention {
                     store.change_log().maintain(env.clocks(self.addr.node).wall, retention, u64::MAX);
                 }
+                if store.is_out_of_space {
+                    self.driver.engine.set_headroom(0);
+                }
                 self.on_tick(number, env);
             }
             CoreEvent::Timers(due) if self.timer == Some(due) => {
@@ -325,7 +328,7 @@ impl SimWorker {
         let delay = |request: &Request| self.queueing_delay(RequestSource::Peer(reply_to.addr), request, env);
         let arrival = Arrival::of_peer_request(now, &request, timeout_ms, delay);
         if arrival.has_expired(now, &request) {
-            self.respond(ticket, &PeerResponse::Rejected(request.expiry_rejection()), env);
+            self.respond(ticket, &PeerResponse::Rejected(request.expiry_rejection()), false, env);
         } else {
             self.feed(Input::PeerRequest { ticket, sender, request, arrival }, env);
         }
@@ -420,7 +423,11 @@ impl SimWorker {
         if env.rng.per_mille(300) {
             query.max_bytes = 0;
         }
-        let page = store.change_log().read(&query).expect("simulated reads do not fail");
+        let mut page = store.change_log().read(&query).expect("simulated reads do not fail");
+        if store.is_log_endless {
+            page.end = page.log_end();
+            page.has_more = true;
+        }
         if page.is_lost {
             let has_fault = store.has_change_log_fault || env.config.change_retention < Some(Duration::MAX);
             env.checker.observe(env.now, &Observation::Feed(FeedEvent::LogLost { node: self.addr.node, has_fault }));
@@ -476,7 +483,9 @@ impl SimWorker {
                 }
                 self.request((to, partition), (id, sender, deadline), &request, env);
             }
-            Effect::PeerResponse { ticket, response } => self.respond(ticket, &response, env),
+            Effect::PeerResponse { ticket, response, is_saturated } => {
+                self.respond(ticket, &response, is_saturated, env)
+            }
             Effect::SyncLayout(layout_id) => {
                 if self.driver.should_report_mismatch(self.instant(env), layout_id) {
                     self.notify_members(MembersEvent::PeerLayoutDiffers(layout_id), env);
@@ -511,6 +520,7 @@ impl SimWorker {
                 }
                 self.notify_members(MembersEvent::Reached(self.addr.core, layout_id, step), env);
             }
+            Effect::Abandonment(it) => self.notify_members(MembersEvent::Abandonment(self.addr.core, it), env),
             Effect::CleanedUp { layout } => self.notify_members(MembersEvent::CleanedUp(self.addr.core, layout), env),
             Effect::RolledBack => self.notify_members(MembersEvent::RolledBack, env),
             Effect::Lags(lags) => self.notify_members(MembersEvent::Lags(self.addr.core, lags), env),
@@ -565,7 +575,7 @@ impl SimWorker {
         }
     }
 
-    fn respond(&mut self, ticket: TicketId, response: &PeerResponse, env: &mut Env) {
+    fn respond(&mut self, ticket: TicketId, response: &PeerResponse, is_saturated: bool, env: &mut Env) {
         let (reply_to, access, vote) = self.peer_requests.remove(&ticket).expect("a request gets one response");
         env.checker.observe(env.now, &Observation::PeerResponse { node: self.addr.node, access, response });
         let (addr, number) = (reply_to.addr, reply_to.request.0);
@@ -576,7 +586,8 @@ impl SimWorker {
             env.checker.on_vote(env.now, self.addr.node, &vote);
         }
         let mut frame = BytesMut::new();
-        peer::encode_peer_response(&mut frame, CorrelationId(number + 1), response, self.driver.is_saturated());
+        let is_saturated = is_saturated || self.driver.is_saturated();
+        peer::encode_peer_response(&mut frame, CorrelationId(number + 1), response, is_saturated);
         env.send_response(self.addr.node, reply_to, frame.freeze());
     }
 

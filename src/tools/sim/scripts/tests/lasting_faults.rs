@@ -1,6 +1,7 @@
 //! Requests, barriers and layout changes during a fault that does not end.
 
 use super::check;
+use super::repair::{cluster, perform};
 
 #[test]
 fn writes_succeed_while_two_dead_replicas_are_removed() {
@@ -238,6 +239,40 @@ fn feed_needs_the_log_of_a_layout_that_came_and_went() {
 }
 
 #[test]
+fn catch_up_under_load_forgets_an_earlier_number_of_replicas() {
+    check(
+        "cluster feed
+         > admin replicas 1 at replica1
+         > admin commit at replica1
+         > wait until quiescent
+         > consume the feed
+         > put k 1 at replica1 -> written
+         > outrun the consumer
+         > admin replicas 3 at replica1
+         > admin commit at replica1
+         > wait until quiescent
+         > catch up -> passed
+         > kill replica3
+         > wait 3s
+         > catch up -> passed",
+    );
+}
+
+#[test]
+fn new_replica_that_has_restarted_is_gathered_only_once() {
+    let mut script = cluster("nodes=4 partitions=1 feed");
+    perform(&mut script, "put a 1 at replica1 / admin leave replica3 at replica1 / hold transfers");
+    perform(&mut script, "admin commit at replica1 / put b 1 at replica1 / kill spare1 / start spare1 / wait 3s");
+    let mut has_session = |key: &str| {
+        perform(&mut script, &format!("put {key} 1 at replica1"));
+        let start = script.world.cluster.env.trace.lines().len();
+        assert_eq!(script.perform(&["pass", "a", "barrier"]).result, "passed");
+        script.world.cluster.env.trace.lines()[start..].iter().any(|line| line.contains("compare the leaves"))
+    };
+    assert_eq!(["c", "d"].map(&mut has_session), [true, false]);
+}
+
+#[test]
 fn commit_during_a_cancellation_also_restores_the_removal_that_was_cancelled() {
     check(
         "cluster nodes=5
@@ -274,5 +309,91 @@ fn removal_that_is_committed_during_a_cancellation_restores_the_replicas() {
          > wait 5s
          > step at replica1 -> no change
          > stored k at spare1 -> 1",
+    );
+}
+
+/// Leaves a write only on replica1, and starts to remove the fallback that had its second copy.
+const REMOVAL_OF_THE_SECOND_COPY: &str = "cluster nodes=4 feed hints=off
+     > clog replica1 to replica2 replica3
+     > clog spare1 to replica2 replica3
+     > put k 1 at replica1 -> written
+     > kill spare1
+     > wait 15s
+     > admin remove spare1 at replica1
+     > heal
+     > admin commit at replica1 at once
+     > wait until replica2 is at read";
+
+#[test]
+fn barrier_waits_until_replicas_have_made_up_for_an_abandoned_gather_step() {
+    check(&format!(
+        "{REMOVAL_OF_THE_SECOND_COPY}
+         > fail the next write of replica2 replica3
+         > wait 4s
+         > step at replica1 -> no change
+         > stored k at replica2 -> nothing
+         > pass a barrier -> waits for
+         > catch up -> waits for
+         > kill replica1 replica2 replica3
+         > start replica2 replica3
+         > wait 3s
+         > pass a barrier -> waits for replica1
+         > start replica1
+         > wait 4s
+         > stored k at replica2 -> 1
+         > stored k at replica3 -> 1
+         > kill replica1
+         > wait 3s
+         > pass a barrier -> passed"
+    ));
+}
+
+#[test]
+fn replica_that_has_abandoned_the_gather_step_needs_only_one_that_has_completed_it() {
+    check(&format!(
+        "{REMOVAL_OF_THE_SECOND_COPY}
+         > fail the next write of replica2
+         > wait 4s
+         > step at replica1 -> no change
+         > stored k at replica2 -> nothing
+         > kill replica1 replica2
+         > start replica2
+         > wait 3s
+         > pass a barrier -> passed
+         > stored k at replica2 -> 1"
+    ));
+}
+
+/// A full replica gives up after its first page, which has room for only one of the values.
+#[test]
+fn barrier_waits_for_full_replicas_that_lack_a_write_after_a_removal() {
+    check(
+        "cluster nodes=4 partitions=1 feed hints=off
+         > leave only the reserve of replica2 replica3
+         > wait 2s
+         > put j 1 kib=300 at replica1 -> written
+         > put k 1 kib=300 at replica1 -> written
+         > kill spare1
+         > wait 5s
+         > admin remove spare1 at replica1
+         > admin commit at replica1
+         > wait 8s
+         > step at replica1 -> no change
+         > pass a barrier -> waits for",
+    );
+}
+
+#[test]
+fn repair_that_waits_for_space_does_not_hold_up_a_change() {
+    check(
+        "cluster hints=off anti-entropy=1s
+         > leave only the reserve of replica3
+         > wait 2s
+         > put k 1 at replica1 -> written
+         > join new1 by replica1
+         > wait 10s
+         > admin commit at replica1
+         > wait 10s
+         > step at replica3 -> no change",
     );
 }

@@ -250,7 +250,7 @@ impl HttpGate {
         }
         tracing::info!(?period, "draining: the node is not ready, but still serves; a second signal ends the drain");
         self.phase.send_replace(Some(Phase::Draining));
-        self.routers.send_modify(|router| *router = http::add_connection_close(router.clone()));
+        self.routers.send_modify(http::Router::close_connections);
         signals.sleep(period).await;
         tokio::select! {
             () = pool.wait_for_requests() => {}

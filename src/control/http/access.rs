@@ -27,6 +27,7 @@ use tokio::time::Instant;
 
 use super::budget::{Budget, PermitBody, Resource};
 use super::client_socket::ClientSocket;
+use super::conditional::Preconditions;
 use super::{ApiError, AppState, PUBLIC_PATHS, Result, conditional};
 use crate::auth_failures;
 use crate::metrics::RejectionCause;
@@ -49,6 +50,13 @@ impl FromRequestParts<Arc<AppState>> for AuthorizedRequest {
         let headers = mem::take(&mut parts.headers);
         Ok(AuthorizedRequest { state: Arc::clone(state), requester, uri, headers })
     }
+}
+
+/// The other end of a connection.
+pub(super) struct Caller {
+    pub(super) address: SocketAddr,
+    pub(super) socket: ClientSocket,
+    pub(super) ticket: Arc<Ticket>,
 }
 
 /// The authenticated sender of a request.
@@ -100,18 +108,20 @@ impl Requester {
     }
 }
 
-/// Authenticates a request before anything else, so that an unauthenticated client cannot even probe for paths.
-pub(super) async fn authenticate(state: &AppState, mut request: Request, next: Next) -> Response {
-    let mut response = match state.identify(&request) {
-        Ok(requester) => {
-            if let Some(requester) = requester {
-                request.extensions_mut().insert(requester);
-            }
-            next.run(request).await
-        }
+/// Authenticates a request, passes it to `handler`, and evaluates its preconditions. Authentication comes first, so
+/// that an unauthenticated client cannot even probe for paths.
+pub(super) async fn guard<F: Future<Output = Result>>(
+    state: &AppState,
+    caller: &Caller,
+    request: Request,
+    handler: impl FnOnce(Request, Option<Requester>) -> F,
+) -> Response {
+    let preconditions = Preconditions::of(&request);
+    let mut response = match state.identify(caller, &request) {
+        Ok(requester) => handler(request, requester).await.into_response(),
         Err(error) => {
             if error == ServerError::Unauthorized.into() && request.headers().contains_key(AUTHORIZATION) {
-                auth_failures::log_and_delay(address(&request), "token").await;
+                auth_failures::log_and_delay(caller.address, "token").await;
             }
             error.into_response()
         }
@@ -122,7 +132,7 @@ pub(super) async fn authenticate(state: &AppState, mut request: Request, next: N
     }
     // Prevent browsers from running a stored value as a script in the dashboard's origin.
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    response
+    preconditions.evaluate(response)
 }
 
 /// Rejects a request whose access token does not satisfy the route's policy.
@@ -148,14 +158,10 @@ pub(super) async fn limit_concurrency(State(resource): State<Resource>, request:
     Ok(next.run(request).await.map(|body| Body::new(PermitBody::new(body, permit))))
 }
 
-fn address(request: &Request) -> SocketAddr {
-    request.extensions().get().copied().expect("the server adds the peer address")
-}
-
 impl AppState {
     /// Authenticates a request, or returns `None` for a public health check. Also rejects cross-site requests and
     /// unsupported preconditions.
-    fn identify(&self, request: &Request) -> Result<Option<Requester>> {
+    fn identify(&self, caller: &Caller, request: &Request) -> Result<Option<Requester>> {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
         // A health check has no token, and must still learn that `/health` is the wrong path.
         if PUBLIC_PATHS.contains(&request.uri().path()) || request.uri().path() == "/health" {
@@ -175,12 +181,11 @@ impl AppState {
         }
         check_origin(request.method(), request.headers())?;
         conditional::check_supported(request.method(), request.uri(), request.headers())?;
-        let ticket: &Arc<Ticket> = request.extensions().get().expect("the server adds the connection's ticket");
-        ticket
+        caller
+            .ticket
             .authenticate(access.tenant())
             .inspect_err(|_| self.node.metrics.record_rejection(RejectionCause::Http))?;
-        let socket = request.extensions().get().cloned().expect("the server adds the socket");
-        Ok(Some(Requester { access, address: address(request), socket }))
+        Ok(Some(Requester { access, address: caller.address, socket: caller.socket.clone() }))
     }
 
     /// Sends a key-value request to its shard, if the requester's access token permits it. A write is not sent if its

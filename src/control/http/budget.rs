@@ -226,9 +226,22 @@ pub(super) fn hold_until_dropped<T: Send + Sync + 'static>(data: Bytes, permit: 
     Bytes::from_owner(PermitFrame { data, _permit: permit })
 }
 
+/// Returns `body`, which holds the reservation, if there is one, until it has been sent or dropped.
+pub(super) fn reserved_body(body: impl Into<Body>, reservation: Option<Reservation>) -> Body {
+    match reservation {
+        Some(reservation) => Body::new(PermitBody::new(body, reservation)),
+        None => body.into(),
+    }
+}
+
 impl<T> PermitBody<T> {
     pub(super) fn new(body: impl Into<Body>, permit: T) -> PermitBody<T> {
-        PermitBody { body: body.into(), permit: Arc::new(permit) }
+        PermitBody::shared(body.into(), Arc::new(permit))
+    }
+
+    /// Creates a body that shares its permit.
+    pub(super) fn shared(body: Body, permit: Arc<T>) -> PermitBody<T> {
+        PermitBody { body, permit }
     }
 }
 

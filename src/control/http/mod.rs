@@ -1,10 +1,11 @@
 //! The HTTP API (docs/clients/http.md).
 //!
-//! A request passes through [`server`] (connections and timeouts), `access` (authentication and authorization) and a
-//! handler, which calls the workers if it needs data. Every failure becomes an `ApiError`: a status, and `{"error":
-//! ..}` with a message that says what to do.
+//! A request passes through [`server`] (connections and timeouts), the [`Router`], `access` (authentication and
+//! authorization) and a handler, which calls the workers if it needs data. Every failure becomes an `ApiError`: a
+//! status, and `{"error": ..}` with a message that says what to do.
 
 pub mod server;
+mod router;
 mod access;
 mod client_socket;
 mod conditional;
@@ -48,11 +49,8 @@ mod tests;
 
 use std::sync::Arc;
 
-pub use axum::Router;
-use axum::extract::{Request, State};
-use axum::http::header::CONNECTION;
-use axum::http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
-use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::http::{HeaderName, HeaderValue, Uri};
+use axum::middleware::{from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::{MethodRouter, get, post};
 use base64::Engine as _;
@@ -66,11 +64,12 @@ use self::access::Policy;
 use self::budget::Resource;
 pub(crate) use self::capacity::check_joins;
 pub(crate) use self::cluster::cluster_status;
-use self::conditional::Preconditions;
 use self::error::ApiError;
 use self::experiments::Experiments;
 pub(crate) use self::node_stats::collect_stats;
 use self::overview::OverviewCache;
+pub use self::router::Router;
+use self::router::handle_other_method;
 use super::health::readiness::Problem;
 use super::node::{NodeContext, Phase};
 
@@ -143,7 +142,7 @@ impl AppState {
 /// Returns the router for a node that is starting or stopping. It serves only health checks and the dashboard's files.
 pub fn unready_router(phase: Phase) -> Router {
     let ready = get(move || async move { admin::health(&[Problem::Phase(phase)]) });
-    Router::new()
+    let routes = axum::Router::new()
         .route("/health/live", get(async || admin::health(&[])))
         .route("/health/ready", ready.clone())
         .route("/health/fast", ready.clone())
@@ -151,7 +150,8 @@ pub fn unready_router(phase: Phase) -> Router {
         .merge(dashboard::files())
         .fallback(move || async move { ApiError::NotReady(phase) })
         .method_not_allowed_fallback(handle_other_method)
-        .layer(from_fn(conditional::revalidate))
+        .layer(from_fn(conditional::revalidate));
+    Router::new(None, routes)
 }
 
 /// Returns the router for a node that is serving.
@@ -168,7 +168,7 @@ pub fn router(node: NodeContext) -> Router {
         overview: Mutex::default(),
         experiments: Experiments::new(),
     });
-    let mut router = Router::new();
+    let mut router = axum::Router::new();
     for (path, policy, mut methods) in routes() {
         if policy != Policy::Authenticated {
             methods = methods
@@ -177,28 +177,14 @@ pub fn router(node: NodeContext) -> Router {
         }
         router = router.route(path, methods);
     }
-    router
+    // `/kv/{key}` passes through no layer, so what applies to all requests belongs in `access::guard`.
+    let routes = router
         .fallback(handle_other_path)
         .method_not_allowed_fallback(handle_other_method)
-        .layer(from_fn_with_state(Arc::clone(&state), authenticate_and_revalidate))
-        .with_state(state)
-        .merge(dashboard::files().layer(from_fn(conditional::revalidate)))
-}
-
-/// Authenticates an API request and evaluates its preconditions. The two share one middleware layer, because each layer
-/// adds 4% to the cost of a GET.
-async fn authenticate_and_revalidate(State(state): State<Arc<AppState>>, request: Request, next: Next) -> Response {
-    let preconditions = Preconditions::of(&request);
-    preconditions.evaluate(access::authenticate(&state, request, next).await)
-}
-
-/// Adds `Connection: close` to every response, so that clients and proxies move to other nodes.
-pub fn add_connection_close(router: Router) -> Router {
-    router.layer(from_fn(|request: Request, next: Next| async move {
-        let mut response = next.run(request).await;
-        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        response
-    }))
+        .layer(from_fn_with_state(Arc::clone(&state), router::guard))
+        .with_state(Arc::clone(&state))
+        .merge(dashboard::files().layer(from_fn(conditional::revalidate)));
+    Router::new(Some(state), routes)
 }
 
 /// Handles unknown paths. For those that other stores have, the error names sloop's equivalent.
@@ -212,11 +198,6 @@ async fn handle_other_path(uri: Uri) -> ApiError {
     ApiError::WrongPath { advice }
 }
 
-/// Handles `OPTIONS` and unsupported methods. axum adds the `Allow` header.
-async fn handle_other_method(method: Method) -> Result<StatusCode> {
-    if method == Method::OPTIONS { Ok(StatusCode::NO_CONTENT) } else { Err(ApiError::MethodNotAllowed) }
-}
-
 /// Encodes a context as a header value, or returns `None` if it is too large.
 fn context_header(context: &[u8]) -> Option<HeaderValue> {
     let text = BASE64.encode(context);
@@ -226,17 +207,15 @@ fn context_header(context: &[u8]) -> Option<HeaderValue> {
     Some(text.try_into().expect("base64 is visible ASCII"))
 }
 
-/// Returns all routes with their policies. A key is the whole rest of the path. An empty key is rejected, except that
-/// `/kv/` lists keys.
+/// Returns the routes of axum with their policies. A key is the whole rest of the path. An empty key is rejected,
+/// except that `/kv/` lists keys.
 fn routes() -> Vec<(&'static str, Policy, MethodRouter<Arc<AppState>>)> {
-    let key = get(kv::get).put(kv::put).patch(patch::patch).delete(kv::delete).post(edit::post);
     let siblings = get(kv::siblings);
     let ring = get(cluster::ring);
     let replicas = get(replicas::replicas);
     let experiments = get(experiments::list).post(experiments::start).delete(experiments::stop);
     vec![
         ("/kv/", Policy::Authenticated, get(listing::list)),
-        ("/kv/{*key}", Policy::Authenticated, key),
         ("/batch/get", Policy::Authenticated, post(batch::get)),
         ("/changes", Policy::Authenticated, get(changes::list)),
         ("/debug/siblings/", Policy::Authenticated, siblings.clone()),

@@ -18,7 +18,7 @@ use sloop_wire::message::{
 };
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
-use super::budget::{PermitBody, Reservation};
+use super::budget::{Reservation, reserved_body};
 use super::conditional::{Representation, entity_tag, revision_tag};
 use super::decoded::DecodedValue;
 use super::fields::{FieldName, FieldValues, FieldsJson};
@@ -331,7 +331,7 @@ pub(super) fn get_raw(result: &ReadResult, permit: Option<Reservation>) -> Resul
         return Err(ServerError::WrongKeyKind { reason }.into());
     }
     let Some(Sibling { value, expires_at, .. }) = latest(result) else { return not_found(result) };
-    let mut response = typed_response(Body::new(PermitBody::new(value.bytes().clone(), permit)), RAW);
+    let mut response = typed_response(reserved_body(value.bytes().clone(), permit), RAW);
     let headers = response.headers_mut();
     headers.insert(&SIBLINGS, result.siblings.len().into());
     if let Some(expires_at) = expires_at {
@@ -425,7 +425,7 @@ pub(super) async fn large_json(
     permit: Option<Reservation>,
     encode: impl FnOnce() -> Vec<u8> + Send + 'static,
 ) -> Response {
-    typed_response(Body::new(PermitBody::new(offload_if_large(bytes, encode).await, permit)), JSON)
+    typed_response(reserved_body(offload_if_large(bytes, encode).await, permit), JSON)
 }
 
 /// Builds a small JSON response.

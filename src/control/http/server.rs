@@ -14,16 +14,14 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::{Body, Bytes, HttpBody};
 use http_body_util::BodyExt;
 use hyper::Request;
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::header::{CONNECTION, EXPECT, HeaderValue};
 use hyper::server::conn::http1;
-use hyper::service::{Service, service_fn};
+use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
 use sloop_runtime::fair::{Limiter, Permit};
 use sloop_runtime::net::inbound::CLIENT_STALL_TIMEOUT;
 use sloop_tls::{Socket, TlsConfig, Transport};
@@ -32,6 +30,8 @@ use tokio::net::TcpStream;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Sleep, sleep, timeout};
 
+use super::Router;
+use super::access::Caller;
 use super::budget::PermitBody;
 use super::client_socket::ClientSocket;
 use crate::listener::{
@@ -150,28 +150,30 @@ impl Server {
             write_stall_timer: None,
         };
         let routers = self.routers.clone();
+        let caller = Arc::new(Caller { address: peer, socket: client, ticket: Arc::clone(&connection.ticket) });
         let service = service_fn(move |request: Request<Incoming>| {
             let router = routers.borrow().clone();
-            let client = client.clone();
+            let caller = Arc::clone(&caller);
             let connection = Arc::clone(&connection);
             let in_progress = Arc::new(connection.ticket.start_request());
             connection.head_bytes.store(0, Relaxed);
             async move {
                 let expects_continue = request.headers().contains_key(EXPECT);
-                let mut request = request.map(|body| LingeringBody {
-                    body: Some(body),
-                    expects_continue,
-                    in_progress: Arc::clone(&in_progress),
+                let request = request.map(|body| {
+                    if body.is_end_stream() {
+                        return Body::empty();
+                    }
+                    Body::new(LingeringBody {
+                        body: Some(body),
+                        expects_continue,
+                        in_progress: Arc::clone(&in_progress),
+                    })
                 });
-                request.extensions_mut().insert(client);
-                // Authentication needs the peer address and the connection's ticket.
-                request.extensions_mut().insert(peer);
-                request.extensions_mut().insert(Arc::clone(&connection.ticket));
-                let mut response = TowerToHyperService::new(router).call(request).await?;
+                let mut response = router.respond(request, &caller).await;
                 if connection.large_head.get().is_some() {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
-                Ok::<_, Infallible>(response.map(|body| Body::new(PermitBody::new(body, in_progress))))
+                Ok::<_, Infallible>(response.map(|body| PermitBody::shared(body, in_progress)))
             }
         });
         let mut server = http1::Builder::new();

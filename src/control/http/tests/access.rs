@@ -31,7 +31,7 @@ async fn prefix_token_is_denied_everywhere_else() {
     let (node, denied) = node(&[("shop", "read,write", "cart:")]);
     let server = TestServer::with_node(node, Some("shop"));
     let mut rejected = 0;
-    for (path, ..) in routes() {
+    for path in served_paths() {
         if PUBLIC_PATHS.contains(&path) || UNRESTRICTED_PATHS.contains(&path) || path.ends_with('/') {
             continue;
         }

@@ -152,6 +152,11 @@ impl TestServer {
     }
 }
 
+/// Returns the paths of all routes.
+fn served_paths() -> Vec<&'static str> {
+    routes().into_iter().map(|(path, ..)| path).chain(["/kv/{*key}"]).collect()
+}
+
 /// Spawns a task that responds to admin commands with `handler`.
 fn fake_membership(handler: impl Fn(AdminCommand) -> CommandResult + Send + 'static) -> member_rpc::CommandSender {
     let (sender, mut commands) = member_rpc::command_channel();

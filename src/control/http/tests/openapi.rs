@@ -117,10 +117,10 @@ fn topology_requests() -> [(&'static str, Json); 10] {
 async fn document_matches_the_routes() {
     let server = TestServer::start(None).await;
     let mut served = BTreeMap::new();
-    for (path, ..) in routes() {
+    for path in served_paths() {
         // These routes only exist to report a missing key.
         if path.ends_with('/') && !["/kv/", "/admin/ring/", "/admin/copies/"].contains(&path) {
-            assert!(routes().iter().any(|(other, ..)| *other == format!("{path}{{*key}}")), "{path}");
+            assert!(served_paths().iter().any(|other| *other == format!("{path}{{*key}}")), "{path}");
             continue;
         }
         let response = server.send(Method::TRACE, &path.replace("{*key}", "k"), &[], "").await;

@@ -22,7 +22,7 @@ use sloop_wire::types::Key;
 
 use super::access::{AuthorizedRequest, Requester};
 use super::conditional::Representation;
-use super::{ApiError, AppState, BASE64, CONTEXT, JSON, Result, budget, kv, request, response};
+use super::{ApiError, AppState, BASE64, CONTEXT, JSON, Result, budget, encoding, kv, request, response};
 
 /// Maximum number of keys in a request. A page of the change feed has fewer.
 const MAX_KEYS: usize = 100_000;
@@ -119,7 +119,7 @@ pub(super) async fn get(AuthorizedRequest { state, requester, uri, headers }: Au
     }
     let (body, permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
     let BatchGetRequest { keys, quorum, .. } =
-        response::offload_if_large(body.len(), move || request::parse_json_object(&body, FORM)).await?;
+        encoding::offload_if_large(body.len(), move || request::parse_json_object(&body, FORM)).await?;
     if let Some(quorum) = quorum {
         if ![0, quorum].contains(&options.quorum) {
             return Err(ApiError::malformed("the body's quorum and the parameter r differ: send only one"));
@@ -165,7 +165,7 @@ impl Batch {
         self.done += results.len();
         let is_last = self.done == self.keys.len();
         let state = Arc::clone(&self.state);
-        let chunk = response::offload_if_large(bytes, move || encode(&state, &results, is_first, is_last)).await;
+        let chunk = encoding::offload_if_large(bytes, move || encode(&state, &results, is_first, is_last)).await;
         budget::hold_until_dropped(chunk.into(), Arc::new(reservation))
     }
 
@@ -221,7 +221,7 @@ fn encode(state: &AppState, results: &[Result<ReadResult>], is_first: bool, is_l
         if let Err(error) = appended {
             let mut body = error.body();
             body["status"] = error.status().as_u16().into();
-            response::append_json(&mut out, &body);
+            encoding::append_json(&mut out, &body);
         }
     }
     if is_last {

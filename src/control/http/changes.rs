@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::access::{AuthorizedRequest, Requester};
 use super::error::ApiError;
 use super::listing::{ListedKey, listing_bytes};
-use super::{AppState, Result, request, response};
+use super::{AppState, Result, encoding, request, response};
 
 /// A page is returned once it has this many keys. The last response may have added a few thousand.
 const TARGET_KEYS: usize = 1_000;
@@ -55,7 +55,7 @@ pub(super) async fn list(AuthorizedRequest { state, requester, uri, headers }: A
         budget.read(|| read_page(&state, &requester, &listing), |page| listing_bytes(&page.keys)).await?;
     let bytes = listing_bytes(&page.keys);
     let encode = move || {
-        response::encode_json(&ChangesResponse {
+        encoding::encode_json(&ChangesResponse {
             keys: page.keys.iter().map(ListedKey::of).collect(),
             cursor: &page.cursor,
             complete: page.is_complete(),

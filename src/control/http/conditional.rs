@@ -7,7 +7,9 @@ use std::convert::identity;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE,
+};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -111,6 +113,7 @@ fn not_modified(response: Response) -> Response {
     parts.headers.remove(CONTENT_TYPE);
     // Some caches copy `Content-Length` into their stored response, whose length may differ because it includes the
     // staleness. axum omits the header only for a body of unknown size, and mapping a body hides its size.
+    parts.headers.remove(CONTENT_LENGTH);
     Response::from_parts(parts, Body::new(Body::empty().map_frame(identity)))
 }
 

@@ -19,8 +19,8 @@ use sloop_wire::types::{Key, WallTime};
 
 use super::access::AuthorizedRequest;
 use super::conditional::Representation;
-use super::response::Base64;
-use super::{ApiError, Result, kv, patch, request, response};
+use super::encoding::Base64;
+use super::{ApiError, Result, encoding, kv, patch, request, response};
 
 const PATH: &str = "/admin/contents";
 const FORM: &str = r#"{"context": "..", "from": ["DOT"], "valueBase64": ".."}"#;
@@ -106,7 +106,7 @@ pub(super) async fn get(AuthorizedRequest { state, requester, uri, .. }: Authori
     let (result, permit) = budget.read(|| kv::read(&state, &requester, get.clone()), size).await?;
     let bytes = size(&result);
     let now = state.cluster_time();
-    Ok(response::large_json(bytes, permit, move || response::encode_json(&KeyContents::of(&key, &result, now))).await)
+    Ok(response::large_json(bytes, permit, move || encoding::encode_json(&KeyContents::of(&key, &result, now))).await)
 }
 
 pub(super) async fn put(AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest, body: Body) -> Result {
@@ -115,7 +115,7 @@ pub(super) async fn put(AuthorizedRequest { state, requester, uri, headers }: Au
     let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
     let bytes = body.len();
     let replace: ReplaceValuesRequest =
-        response::offload_if_large(bytes, move || request::parse_json_object(&body, FORM)).await?;
+        encoding::offload_if_large(bytes, move || request::parse_json_object(&body, FORM)).await?;
     let context = Bytes::from(request::decode_base64("context", &replace.context)?);
 
     // The read must include all that was shown, which that of a linearizable key always does.
@@ -123,7 +123,7 @@ pub(super) async fn put(AuthorizedRequest { state, requester, uri, headers }: Au
     let budget = requester.budget(&state.response_memory);
     let size = |result: &ReadResult| result.siblings.iter().map(Sibling::bytes).sum();
     let (current, _reservation) = budget.read(|| kv::read(&state, &requester, get.clone()), size).await?;
-    let put = response::offload_if_large(bytes, move || replace.into_put(key, context, &current)).await?;
+    let put = encoding::offload_if_large(bytes, move || replace.into_put(key, context, &current)).await?;
     kv::write(&state, &requester, &headers, Request::Put(put)).await
 }
 

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use axum::body::Body;
 use axum::http::header::{ACCEPT, VARY};
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::{HeaderMap, HeaderValue, Method};
 use sloop_replication::claim::ClaimedAdd;
 use sloop_wire::message::{
     Delete, Get, Put, ReadResult, Reply, Request, RequestOptions, ServerError, VersionList, WriteMode, hash,
@@ -14,9 +14,13 @@ use sloop_wire::types::Key;
 use super::access::{AuthorizedRequest, Requester};
 use super::conditional::Representation;
 use super::request::{self, WriteOptions};
-use super::{ApiError, AppState, JSON, RAW, Result, claim, response};
+use super::{ApiError, AppState, JSON, RAW, Result, claim, encoding, response};
 
-pub(super) async fn get(AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest) -> Result {
+/// Handles a GET or a HEAD.
+pub(super) async fn get(
+    AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest,
+    method: &Method,
+) -> Result {
     let key = request::key(&uri, "/kv/")?;
     let representation = negotiate(&headers);
     let replica_names = representation == Representation::Json;
@@ -26,7 +30,7 @@ pub(super) async fn get(AuthorizedRequest { state, requester, uri, headers }: Au
     let (result, permit) =
         requester.budget(&state.response_memory).read(|| read(&state, &requester, get.clone()), size).await?;
     let mut response = match representation {
-        Representation::Json => response::get_json(&state.node, result, permit).await?,
+        Representation::Json => response::get_json(&state.node, method, result, permit).await?,
         Representation::Raw => response::get_raw(&result, permit)?,
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
@@ -46,7 +50,7 @@ pub(super) async fn put(AuthorizedRequest { state, requester, uri, headers }: Au
     let (options, waits) = request::put_options(&uri, &headers)?;
     let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
     let (parts, key, headers) =
-        response::offload_if_large(body.len(), move || (request::put(&key, &headers, body), key, headers)).await;
+        encoding::offload_if_large(body.len(), move || (request::put(&key, &headers, body), key, headers)).await;
     let (value, WriteOptions { mode, operation }) = parts?;
     let mode = match mode {
         WriteMode::Absent if waits => WriteMode::WaitUntilAbsent,

@@ -19,8 +19,9 @@ use tokio::time::Instant;
 
 use super::access::{AuthorizedRequest, Requester};
 use super::conditional::Representation;
-use super::response::{Base64, GetResponse};
-use super::{ApiError, AppState, Result, kv, request, response};
+use super::encoding::Base64;
+use super::response::GetResponse;
+use super::{ApiError, AppState, Result, encoding, kv, request, response};
 
 /// A listing returns a partial page after this time, so that proxies do not time out.
 const LIST_TIME_LIMIT: Duration = Duration::from_secs(2);
@@ -103,7 +104,7 @@ pub(super) async fn list(AuthorizedRequest { state, requester, uri, headers }: A
     let encode = move || {
         let mut reads = listed.reads.iter().zip(clocks).map(|(read, clock)| Box::new(GetResponse::of(read, clock)));
         let keys = listed.keys.iter().map(|key| ListedKey { read: reads.next(), ..ListedKey::of(key) }).collect();
-        response::encode_json(&ListResponse { keys, next: next.as_ref().map(Cursor::to_string) })
+        encoding::encode_json(&ListResponse { keys, next: next.as_ref().map(Cursor::to_string) })
     };
     Ok(response::large_json(bytes, permit, encode).await)
 }

@@ -42,6 +42,8 @@ mod connections;
 #[cfg(test)]
 mod openapi;
 mod response;
+mod outline;
+mod encoding;
 mod error;
 mod budget;
 #[cfg(test)]

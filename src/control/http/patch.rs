@@ -14,7 +14,7 @@ use sloop_wire::types::{Key, Value};
 use super::access::AuthorizedRequest;
 use super::condition::ConditionJson;
 use super::request::{self, WriteOptions};
-use super::{ApiError, Result, kv, response};
+use super::{ApiError, Result, encoding, kv};
 
 const FORM: &str = concat!(
     r#"{"set": {"NAME": "TEXT"}, "setBase64": {..}, "remove": ["NAME"], "add": {"NAME": 1}, "#,
@@ -30,7 +30,7 @@ pub(super) struct PatchRequest {
     #[cfg_attr(test, schemars(with = "Option<std::collections::BTreeMap<String, String>>"))]
     set: Option<Members<String>>,
     /// The fields to set, with their values in base64.
-    #[cfg_attr(test, schemars(with = "Option<std::collections::BTreeMap<String, response::Base64<'static>>>"))]
+    #[cfg_attr(test, schemars(with = "Option<std::collections::BTreeMap<String, encoding::Base64<'static>>>"))]
     set_base64: Option<Members<String>>,
     /// The fields and counters to remove.
     #[cfg_attr(test, schemars(with = "Option<Vec<String>>"))]
@@ -71,7 +71,7 @@ pub(super) async fn apply(
     let patch = Patch { ttl, options: request::options(uri, &headers, "w")?, ..Patch::new(key, Vec::new()) };
     let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
     let (request, headers) =
-        response::offload_if_large(body.len(), move || (parse(patch, &headers, &body), headers)).await;
+        encoding::offload_if_large(body.len(), move || (parse(patch, &headers, &body), headers)).await;
     kv::write(&state, &requester, &headers, request?).await
 }
 

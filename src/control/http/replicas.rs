@@ -12,10 +12,10 @@ use tokio::task::JoinSet;
 
 use super::access::AuthorizedRequest;
 use super::decoded::DecodedValue;
+use super::encoding::Base64;
 use super::fields::FieldName;
 use super::node_stats::{FANOUT_TIMEOUT, send_to_member};
 use super::request::VALUE_BYTES;
-use super::response::Base64;
 use super::{Result, kv, request, response};
 use crate::api_types;
 use crate::node::NodeContext;

@@ -2,15 +2,12 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::io;
 
 use axum::body::Body;
-use axum::http::header::{CONTENT_TYPE, ETAG};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::Response;
-use base64::Engine as _;
-use serde::{Serialize, Serializer};
-use serde_json::ser::Formatter;
+use serde::Serialize;
 use sloop_replication::causality::Context;
 use sloop_wire::message;
 use sloop_wire::message::{
@@ -21,8 +18,10 @@ use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 use super::budget::{Reservation, reserved_body};
 use super::conditional::{Representation, entity_tag, revision_tag};
 use super::decoded::DecodedValue;
+use super::encoding::{Base64, append_json, encode_json, offload_if_large};
 use super::fields::{FieldName, FieldValues, FieldsJson};
-use super::{BASE64, CONTEXT, EXPIRES_AT, JSON, RAW, Result, context_header};
+use super::outline::{MIN_DEFERRED_BYTES, Outline};
+use super::{CONTEXT, EXPIRES_AT, JSON, RAW, Result, context_header};
 use crate::node::NodeContext;
 
 /// Header with the number of siblings, for raw responses.
@@ -31,51 +30,8 @@ static SIBLINGS: HeaderName = HeaderName::from_static("x-sloop-siblings");
 /// Header with the quorum that the request achieved.
 static LEVEL: HeaderName = HeaderName::from_static("x-sloop-level");
 
-/// Values up to this size are encoded on a front-end thread, which takes about a millisecond.
-const MAX_INLINE_BYTES: usize = 256 * 1_024;
-
 /// Write counters by node name.
 type VectorClock = BTreeMap<String, u64>;
-
-/// Bytes that [`encode_json`] encodes as base64 while writing them, so that a large value is never copied.
-pub(super) struct Base64<'a>(pub(super) &'a [u8]);
-
-impl Serialize for Base64<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(self.0)
-    }
-}
-
-/// A compact JSON formatter that writes byte arrays as base64 strings. Serializing base64 as an ordinary string would
-/// scan it for characters to escape, which takes longer than encoding it.
-struct Base64Formatter;
-
-impl Formatter for Base64Formatter {
-    fn write_byte_array<W: ?Sized + io::Write>(&mut self, writer: &mut W, bytes: &[u8]) -> io::Result<()> {
-        let mut encoded = [0; 256];
-        writer.write_all(b"\"")?;
-        for chunk in bytes.chunks(encoded.len() / 4 * 3) {
-            let length = BASE64.encode_slice(chunk, &mut encoded).map_err(io::Error::other)?;
-            writer.write_all(&encoded[..length])?;
-        }
-        writer.write_all(b"\"")
-    }
-}
-
-#[cfg(test)]
-impl schemars::JsonSchema for Base64<'_> {
-    fn schema_name() -> Cow<'static, str> {
-        "Base64".into()
-    }
-
-    fn inline_schema() -> bool {
-        true
-    }
-
-    fn json_schema(_generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
-        schemars::json_schema!({"type": "string", "contentEncoding": "base64"})
-    }
-}
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -297,18 +253,34 @@ pub(super) fn get_size(result: &ReadResult, representation: Representation) -> u
     }
 }
 
-/// Builds the JSON response to a GET, with the latest value and all siblings.
-pub(super) async fn get_json(node: &NodeContext, result: ReadResult, permit: Option<Reservation>) -> Result {
+/// Builds the JSON response to a GET, with the latest value and all siblings. That to a HEAD has no body.
+pub(super) async fn get_json(
+    node: &NodeContext,
+    method: &Method,
+    result: ReadResult,
+    permit: Option<Reservation>,
+) -> Result {
     if result.siblings.is_empty() {
         return not_found(&result);
     }
-    let bytes = get_size(&result, Representation::Json);
+    let mut bytes = get_size(&result, Representation::Json);
     let vector_clock = vector_clock(node, &result.context)?;
     let context = result.context.clone();
     let quorum = result.quorum;
     let tag = entity_tag(&context, unexpired_parts(&result), Representation::Json);
-    let encode = move || encode_json(&GetResponse::of(&result, vector_clock));
-    let mut response = large_json(bytes, permit, encode).await;
+    let is_head = method == Method::HEAD;
+    if is_head {
+        let values = result.siblings.iter().chain(latest(&result)).map(|sibling| &sibling.value);
+        bytes = bytes.saturating_sub(base64_bytes(values.filter(|value| value.len() >= MIN_DEFERRED_BYTES)));
+    }
+    let encode = move || {
+        let values = result.siblings.iter().map(|sibling| sibling.value.bytes());
+        let outline = Outline::new(&GetResponse::of(&result, vector_clock), values);
+        (outline.len(), if is_head { Body::empty() } else { reserved_body(outline.into_body(), permit) })
+    };
+    let (length, body) = offload_if_large(bytes, encode).await;
+    let mut response = typed_response(body, JSON);
+    response.headers_mut().insert(CONTENT_LENGTH, length.into());
     insert_headers(response.headers_mut(), &context, quorum);
     response.headers_mut().extend(tag.map(|tag| (ETAG, tag)));
     Ok(response)
@@ -431,27 +403,6 @@ pub(super) async fn large_json(
 /// Builds a small JSON response.
 pub(super) fn json(body: &impl Serialize) -> Response {
     typed_response(encode_json(body).into(), JSON)
-}
-
-/// Runs `work`, on a blocking thread if its input is large, because a front-end thread also serves health checks.
-pub(super) async fn offload_if_large<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
-    if bytes < MAX_INLINE_BYTES {
-        return work();
-    }
-    tokio::task::spawn_blocking(work).await.expect("a panic aborts the process")
-}
-
-/// Serialises a body as JSON.
-pub(super) fn encode_json(body: &impl Serialize) -> Vec<u8> {
-    let mut out = Vec::with_capacity(1_024);
-    append_json(&mut out, body);
-    out
-}
-
-/// Appends a value as JSON.
-pub(super) fn append_json(out: &mut Vec<u8>, value: &impl Serialize) {
-    let mut serializer = serde_json::Serializer::with_formatter(out, Base64Formatter);
-    value.serialize(&mut serializer).expect("names are text and numbers are finite");
 }
 
 pub(super) fn typed_response(body: Body, content_type: &'static str) -> Response {

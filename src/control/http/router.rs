@@ -50,7 +50,7 @@ impl Router {
                 let mut response = access::guard(state, caller, request, handler).await;
                 // hyper does not state the length of an empty body in the response to a HEAD.
                 if is_head && response.body().size_hint().exact() == Some(0) {
-                    response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
+                    response.headers_mut().entry(CONTENT_LENGTH).or_insert(HeaderValue::from_static("0"));
                 }
                 response
             }
@@ -86,7 +86,7 @@ async fn handle_key(state: &Arc<AppState>, request: Request, requester: Option<R
     let request = AuthorizedRequest { state: Arc::clone(state), requester, uri: head.uri, headers: head.headers };
     // Every request moves a future as large as the largest that is not boxed.
     match head.method {
-        Method::GET | Method::HEAD => kv::get(request).await,
+        Method::GET | Method::HEAD => kv::get(request, &head.method).await,
         Method::PUT => Box::pin(kv::put(request, body)).await,
         Method::PATCH => Box::pin(patch::patch(request, body)).await,
         Method::DELETE => Box::pin(kv::delete(request, body)).await,

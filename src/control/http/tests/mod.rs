@@ -223,6 +223,27 @@ async fn get_returns_the_documented_fields() {
 }
 
 #[tokio::test]
+async fn head_states_the_length_of_a_get() {
+    let server = TestServer::start(None).await;
+    for length in [0, 5, 40_000, 400_001] {
+        let value = "x".repeat(length);
+        server.put_text("/kv/a", &value).await;
+        for accept in [JSON, RAW] {
+            let get = server.send(Method::GET, "/kv/a", &[("accept", accept)], "").await;
+            let head = server.send(Method::HEAD, "/kv/a", &[("accept", accept)], "").await;
+            assert_eq!(head.header("content-length"), get.body.len().to_string(), "{accept} of {length}");
+            assert!(head.body.is_empty());
+
+            let conditions = [("accept", accept), ("if-none-match", get.header("etag"))];
+            let unchanged = server.send(Method::GET, "/kv/a", &conditions, "").await;
+            assert_eq!((unchanged.status, unchanged.header("content-length")), (StatusCode::NOT_MODIFIED, ""));
+        }
+        let json = server.get("/kv/a").await.json();
+        assert_eq!([&json["valueBase64"], &json["siblings"][0]["valueBase64"]], [&json!(BASE64.encode(&value)); 2]);
+    }
+}
+
+#[tokio::test]
 async fn absent_and_deleted_keys_return_404() {
     let server = TestServer::start(None).await;
     server.put_text("/kv/deleted", "hi").await;

@@ -23,6 +23,7 @@ pub mod log_limit;
 pub mod tunables;
 pub mod entropy;
 pub mod fair;
+pub mod frontend_thread;
 pub mod slow_transfers;
 pub mod signal;
 pub mod io;

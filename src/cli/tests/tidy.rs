@@ -30,6 +30,7 @@ const ALLOWED_PATHS: [(&str, &[&str]); 13] = [
             "src/client/",
             "src/testkit/",
             "src/cli/",
+            "src/runtime/frontend_thread.rs",
             "src/runtime/worker/handle.rs",
             "src/runtime/io/blocking.rs",
             "src/tools/harness/",

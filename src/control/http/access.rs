@@ -18,6 +18,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use sloop_replication::pause::{MIN_STALL, STUCK_AFTER};
+use sloop_runtime::frontend_thread::FrontendThread;
 use sloop_runtime::net::auth::{Access, NODE, Permission};
 use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_runtime::worker::mailbox::HttpClient;
@@ -84,7 +85,7 @@ pub(super) enum Policy {
 
 impl Requester {
     pub(super) fn client(&self) -> HttpClient {
-        HttpClient { address: self.address, access: Arc::clone(&self.access) }
+        HttpClient { address: self.address, access: Arc::clone(&self.access), thread: FrontendThread::current() }
     }
 
     /// Checks that the client has not given up on a write while this node was stalled.

@@ -2,10 +2,14 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::task::{Wake, Waker};
 
 use rustix::event::{EventfdFlags, eventfd};
+
+use crate::frontend_thread::wake_after_ready_tasks;
 
 /// The wake-up state of one worker, shared with all threads that send to it. The worker writes it at every sleep, so
 /// it shares no cache line with another worker's.
@@ -32,6 +36,15 @@ impl Notifier {
     pub fn notify(&self) {
         self.has_messages.store(true, SeqCst);
         self.interrupt_sleep();
+    }
+
+    /// Like [`Notifier::notify`], but a sleeping worker is woken only after the other ready tasks of the caller's Tokio
+    /// runtime have run. It then finds their messages too, and sends its peers one packet for all of them.
+    pub fn notify_soon(self: &Arc<Self>) {
+        self.has_messages.store(true, SeqCst);
+        if self.is_sleeping.load(SeqCst) {
+            wake_after_ready_tasks(&Waker::from(Arc::clone(self)));
+        }
     }
 
     /// Wakes the worker if it is asleep. Call this after setting a flag that it checks after [`Notifier::begin_sleep`].
@@ -69,6 +82,15 @@ impl Notifier {
     /// Records that the worker is awake again.
     pub fn end_sleep(&self) {
         self.is_sleeping.store(false, Relaxed);
+    }
+}
+
+impl Wake for Notifier {
+    fn wake(self: Arc<Self>) {
+        // The worker may have been woken for another reason, and have taken the messages.
+        if self.has_messages.load(SeqCst) {
+            self.interrupt_sleep();
+        }
     }
 }
 

@@ -88,11 +88,17 @@ impl WorkerHandle {
             arrival.returns_after = now.saturating_sub(ago);
         }
         let core = self.cores.core_of(request.partition(self.ring));
-        let (_, permits) = &self.workers[core.index()];
+        let (mailbox, permits) = &self.workers[core.index()];
         let permit = timeout(request.timeout(), permits.acquire(tenant, 1)).await;
         let _permit = permit.map_err(|_elapsed| ServerError::overloaded(Refusal::HttpLimit))?;
         let (reply, mut response) = oneshot::channel();
-        self.send_request(core, ControlRequest::Request { tenant, client, request, arrival, reply })?;
+        mailbox.send_soon(ControlMessage::Request(ControlRequest::Request {
+            tenant,
+            client,
+            request,
+            arrival,
+            reply,
+        }))?;
         match timeout(arrival.deadline.since(self.clock.instant()), &mut response).await {
             Ok(received) => received.unwrap_or(Err(ServerError::QuorumNotMet { needed: 1, got: 0 })),
             // The grace period starts only now, so that a stall of the whole process does not use it up.

@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 
 use crate::disk_threads::io_thread::IoCompletion;
 use crate::disk_threads::rebuilder::PartitionCommand;
+use crate::frontend_thread::FrontendThread;
 use crate::metrics::hotspots::Hotspots;
 use crate::net::auth::Access;
 use crate::net::dial::Dialed;
@@ -53,12 +54,23 @@ impl<T> Mailbox<T> {
     /// # Errors
     /// [`ServerError::Overloaded`] if the queue is full, or [`ServerError::ShuttingDown`] if the worker has exited.
     pub fn send(&self, message: T) -> Result<(), ServerError> {
+        self.enqueue(message)?;
+        self.notifier.notify();
+        Ok(())
+    }
+
+    /// Like [`Mailbox::send`], but wakes the worker as [`Notifier::notify_soon`] does.
+    pub(super) fn send_soon(&self, message: T) -> Result<(), ServerError> {
+        self.enqueue(message)?;
+        self.notifier.notify_soon();
+        Ok(())
+    }
+
+    fn enqueue(&self, message: T) -> Result<(), ServerError> {
         self.queue.try_send(message).map_err(|error| match error {
             flume::TrySendError::Full(_) => ServerError::overloaded(Refusal::CoreStalled),
             flume::TrySendError::Disconnected(_) => ServerError::ShuttingDown,
-        })?;
-        self.notifier.notify();
-        Ok(())
+        })
     }
 }
 
@@ -110,6 +122,8 @@ pub enum Notice {
 pub struct HttpClient {
     pub address: SocketAddr,
     pub access: Arc<Access>,
+    /// The thread that serves its connection.
+    pub thread: FrontendThread,
 }
 
 /// A request from the control thread. If `reply` or `done` is dropped without a result, the worker has exited.

@@ -28,6 +28,7 @@ use tokio::sync::{oneshot, watch};
 
 use self::admission::TenantQuotas;
 use self::event_log::EventLimit;
+use self::http_replies::HttpReplies;
 use self::in_flight::{InFlightRequests, Origin};
 use self::mailbox::{ControlRequest, Mailbox, Notice, WorkerMessage};
 use self::peer_requests::InboundPeers;
@@ -120,6 +121,7 @@ pub struct Worker {
     checkpoints: Vec<(Lsn, oneshot::Sender<Result<(), ServerError>>)>,
     /// Connections with responses to send at the end of this iteration.
     dirty_connections: Vec<Rc<Connection>>,
+    http_replies: HttpReplies,
     /// Bytes of responses that have not been sent yet. Its waiters are the responses that have been shed since the last
     /// check for slow transfers.
     response_memory: FairShare,
@@ -161,6 +163,7 @@ impl Worker {
             fetches: Vec::new(),
             checkpoints: Vec::new(),
             dirty_connections: Vec::new(),
+            http_replies: HttpReplies::default(),
             hot_keys: HotKeys::new(entropy::random_u64()),
             event_limit: EventLimit::per_minute(usize::MAX),
             has_appended: false,
@@ -351,11 +354,13 @@ impl Worker {
             self.response_memory.release(connection.account, connection.send(self.now.instant));
         }
         self.links.flush();
+        self.http_replies.flush();
     }
 
     /// Returns whether cache misses, responses or peer requests are waiting for [`Worker::flush`].
     pub fn has_pending_output(&self) -> bool {
-        !self.fetches.is_empty() || !self.dirty_connections.is_empty() || self.links.has_requests()
+        let has_responses = !self.dirty_connections.is_empty() || !self.http_replies.is_empty();
+        !self.fetches.is_empty() || has_responses || self.links.has_requests()
     }
 
     /// Writes the buffered responses of a connection until its socket is full.
@@ -478,6 +483,7 @@ pub mod handle;
 mod abandoned;
 mod admission;
 mod event_log;
+mod http_replies;
 mod request_log;
 mod requests;
 mod resident;

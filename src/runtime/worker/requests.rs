@@ -301,8 +301,9 @@ impl Worker {
                 // If that worker has exited, the node is shutting down and nobody is waiting.
                 let _ = self.parts.inboxes[from.index()].send(WorkerMessage::Response { id, outcome });
             }
-            Origin::Control(reply, _) => {
-                // The HTTP client may have disconnected.
+            Origin::Control(reply, Some(client)) => self.http_replies.push(&client.thread, reply, outcome),
+            Origin::Control(reply, None) => {
+                // The requester may have timed out.
                 let _ = reply.send(outcome);
             }
         }

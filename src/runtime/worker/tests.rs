@@ -12,6 +12,8 @@ use sloop_wire::types::Key;
 
 use super::*;
 use crate::fixtures::{CORES, TestWorker, key_of, put, ring};
+use crate::frontend_thread::FrontendThread;
+use crate::net::notifier::Notifier;
 
 impl TestWorker {
     fn request(&mut self, tenant: Tenant, request: Request) -> oneshot::Receiver<Outcome> {
@@ -160,4 +162,40 @@ fn oversized_put_runs_alongside_small_requests() {
     let get = Request::Get(Get::new(key_of(CoreId(1))));
     let put = Request::Put(put(key_of(CoreId(1)), vec![0; 100_000]));
     assert_eq!([&get, &put, &get, &put].map(|request| node.admits("shop", request)), [true, true, true, false]);
+}
+
+#[tokio::test]
+async fn deferred_wake_up_follows_the_ready_tasks() {
+    let notifier = Arc::new(Notifier::new().expect("a descriptor is free"));
+    assert!(notifier.begin_sleep());
+    let sender = Arc::clone(&notifier);
+    let first = tokio::spawn(async move { sender.notify_soon() });
+    let observer = Arc::clone(&notifier);
+    let second =
+        tokio::spawn(async move { observer.has_messages() && rustix::io::read(&*observer, &mut [0; 8]).is_err() });
+
+    first.await.unwrap();
+    assert!(second.await.unwrap());
+    tokio::task::yield_now().await;
+    assert_eq!(rustix::io::read(&*notifier, &mut [0; 8]), Ok(8));
+}
+
+#[test]
+fn each_runtime_delivers_its_own_outcomes() {
+    let runtimes = [(); 2].map(|()| tokio::runtime::Builder::new_current_thread().build().unwrap());
+    let outcome = |waited_ms| Err(ServerError::TooLate { waited_ms });
+    let mut replies = HttpReplies::default();
+    let [first, mut other, second, _] = [0, 1, 2, 3].map(|index: u32| {
+        let (sender, receiver) = oneshot::channel();
+        let _context = runtimes[index as usize % 2].enter();
+        replies.push(&FrontendThread::current(), sender, outcome(index));
+        receiver
+    });
+
+    replies.flush();
+
+    assert!(replies.is_empty());
+    assert_eq!(runtimes[0].block_on(async { (first.await, second.await) }), (Ok(outcome(0)), Ok(outcome(2))));
+    assert!(other.try_recv().is_err(), "its runtime has not run yet");
+    assert_eq!(runtimes[1].block_on(other), Ok(outcome(1)));
 }

@@ -63,8 +63,23 @@ class Core:
 
     async def execute_all(self, requests: list[Request[Any]], raise_on_error: bool) -> list[Any]:
         """Executes requests concurrently, except that those for the same key run in order."""
+        if len({request.key for request in requests}) == len(requests):
+            responses = await self._execute_round(requests)
+        else:
+            responses = await self._execute_runs(requests, raise_on_error)
+        for error in responses:
+            if raise_on_error and isinstance(error, Error):
+                if error.nothing_written and any(map(_may_have_had_effect, requests, responses, strict=True)):
+                    error.nothing_written = False
+                    cause = error._unexplained or error
+                    error.args = (f"one request failed ({cause}); other writes of the pipeline may have been applied",)
+                raise error
+        return responses
+
+    async def _execute_runs(self, requests: list[Request[Any]], combines_writes: bool) -> list[Any]:
+        """Returns the response or `Error` of each request. Each round has the next run of every key."""
         responses: list[Any] = [None] * len(requests)
-        by_key: defaultdict[bytes | int, Runs] = defaultdict(lambda: Runs(responses, raise_on_error))
+        by_key: defaultdict[bytes | int, Runs] = defaultdict(lambda: Runs(responses, combines_writes))
         for index, request in enumerate(requests):
             by_key[request.key or index].append(index, request)
         pending = list(by_key.values())
@@ -77,13 +92,6 @@ class Core:
                             explain(outcome, part, may_have_written=False)
                 runs.finish(request, response)
             pending = [runs for runs in pending if not runs.is_done]
-        for error in responses:
-            if raise_on_error and isinstance(error, Error):
-                if error.nothing_written and any(map(_may_have_had_effect, requests, responses, strict=True)):
-                    error.nothing_written = False
-                    cause = error._unexplained or error
-                    error.args = (f"one request failed ({cause}); other writes of the pipeline may have been applied",)
-                raise error
         return responses
 
     async def _execute_round(self, requests: list[Request[Any]]) -> list[Any]:

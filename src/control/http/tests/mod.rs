@@ -152,6 +152,11 @@ impl TestServer {
     }
 }
 
+/// Returns the paths of all routes.
+fn served_paths() -> Vec<&'static str> {
+    routes().into_iter().map(|(path, ..)| path).chain(["/kv/{*key}"]).collect()
+}
+
 /// Spawns a task that responds to admin commands with `handler`.
 fn fake_membership(handler: impl Fn(AdminCommand) -> CommandResult + Send + 'static) -> member_rpc::CommandSender {
     let (sender, mut commands) = member_rpc::command_channel();
@@ -215,6 +220,27 @@ async fn get_returns_the_documented_fields() {
     assert_eq!(json["found"], json!(true));
     assert_eq!(json["valueBase64"], json!("aGk="));
     assert_eq!(json["vectorClock"], json!({"node-a": 1}));
+}
+
+#[tokio::test]
+async fn head_states_the_length_of_a_get() {
+    let server = TestServer::start(None).await;
+    for length in [0, 5, 40_000, 400_001] {
+        let value = "x".repeat(length);
+        server.put_text("/kv/a", &value).await;
+        for accept in [JSON, RAW] {
+            let get = server.send(Method::GET, "/kv/a", &[("accept", accept)], "").await;
+            let head = server.send(Method::HEAD, "/kv/a", &[("accept", accept)], "").await;
+            assert_eq!(head.header("content-length"), get.body.len().to_string(), "{accept} of {length}");
+            assert!(head.body.is_empty());
+
+            let conditions = [("accept", accept), ("if-none-match", get.header("etag"))];
+            let unchanged = server.send(Method::GET, "/kv/a", &conditions, "").await;
+            assert_eq!((unchanged.status, unchanged.header("content-length")), (StatusCode::NOT_MODIFIED, ""));
+        }
+        let json = server.get("/kv/a").await.json();
+        assert_eq!([&json["valueBase64"], &json["siblings"][0]["valueBase64"]], [&json!(BASE64.encode(&value)); 2]);
+    }
 }
 
 #[tokio::test]

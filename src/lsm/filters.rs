@@ -35,8 +35,8 @@ impl KeyspaceFilters {
 #[derive(Clone)]
 pub struct BloomFilters {
     map: TreeMap,
-    /// The memory for the pinned filters of each tree, in bytes.
-    tree_budget: u64,
+    /// The memory for the pinned filters of each tree, in bytes. Name indexes may use what they leave.
+    pub(super) tree_budget: u64,
     /// The filters of each tree's current keyspace, indexed by [`TreeId`].
     trees: Arc<[RwLock<Arc<KeyspaceFilters>>]>,
 }

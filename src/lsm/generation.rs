@@ -7,7 +7,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU8, AtomicU64};
+use std::sync::atomic::{AtomicI64, AtomicU8, AtomicU64};
 use std::sync::{Arc, OnceLock, PoisonError};
 
 use fjall::{Database, Keyspace};
@@ -31,14 +31,16 @@ pub(super) struct Generation {
     pub(super) writes: AtomicU64,
     /// Rises with each read of a table that lacks the key despite its filter, and halves with each that finds it.
     false_positives: AtomicU8,
+    /// What listings have spent on seeks that name indexes would have saved, less the cost of building those, in bytes.
+    pub(super) index_credit: AtomicI64,
     deleted: OnceLock<Keyspace>,
     pub(super) filters: Arc<KeyspaceFilters>,
 }
 
 impl Generation {
     fn new(number: u64) -> Arc<Generation> {
-        let (writes, false_positives, deleted, filters) = Default::default();
-        Arc::new(Generation { number, writes, false_positives, deleted, filters })
+        let (writes, false_positives, index_credit, deleted, filters) = Default::default();
+        Arc::new(Generation { number, writes, false_positives, index_credit, deleted, filters })
     }
 
     /// Returns whether requests read tables almost only for keys that are not there, as when all their keys are new.

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -30,6 +30,7 @@ use lsm_tree::{
 use super::error::error;
 use super::garbage::Footprint;
 use super::levels::{EMPTY_LEVEL, Levels, Merge};
+use super::name_index::NameIndex;
 use super::options::tree_options;
 use super::writeback::{CHECK_BYTES, Writeback};
 use super::{LsmError, Tree, TreeFile};
@@ -65,7 +66,7 @@ pub(super) struct TableFilters {
     runs: Vec<Vec<Arc<TableFilter>>>,
 }
 
-struct TableFilter {
+pub(super) struct TableFilter {
     table: Table,
     /// A second handle to the table, which uses the block cache for garbage collection.
     garbage_handle: OnceLock<Table>,
@@ -79,6 +80,7 @@ struct TableFilter {
     /// The blocks of the filter, or none if the table has no index of them or it cannot be read. The index is decoded
     /// once, because every new key searches it.
     partitions: Box<[FilterPartition]>,
+    name_index: Mutex<NameIndex>,
 }
 
 struct FilterPartition {
@@ -98,7 +100,12 @@ impl TableFilter {
             may_pin,
             pinned: OnceLock::new(),
             partitions: read_filter_index(table).unwrap_or_default(),
+            name_index: Mutex::new(NameIndex::new()),
         }
+    }
+
+    pub(super) fn name_index(&self) -> MutexGuard<'_, NameIndex> {
+        self.name_index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Loads the filter if it fits into the budget. An unreadable one is not retried: lookups then go through the
@@ -166,6 +173,14 @@ impl TableFilters {
     fn tables_of(&self, key: &[u8]) -> impl DoubleEndedIterator<Item = &TableFilter> {
         let next = self.runs.iter().filter_map(|run| run.get(run.partition_point(|table| **table.keys.max() < *key)));
         next.map(Arc::as_ref).filter(|table| **table.keys.min() <= *key)
+    }
+
+    /// Returns the tables whose range may contain a key with this prefix.
+    pub(super) fn tables_with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = &TableFilter> {
+        self.runs.iter().flat_map(move |run| {
+            let rest = run[run.partition_point(|table| **table.keys.max() < *prefix)..].iter().map(Arc::as_ref);
+            rest.take_while(move |table| **table.keys.min() < *prefix || table.keys.min().starts_with(prefix))
+        })
     }
 
     /// Returns whether a table's filter has the key, or `None` if its block is not in memory.
@@ -358,6 +373,19 @@ impl Tree {
         let entries = MvccStream::new(Merger::new(sources));
         let live = entries.filter(|entry| !entry.as_ref().is_ok_and(|entry| entry.key.is_tombstone()));
         Ok(live.map(|entry| entry.map(|entry| (entry.key.user_key, entry.value)).map_err(fjall::Error::from)))
+    }
+
+    /// Iterates over the keys of one table in a range, each with the size of its value. Omits deletions, and
+    /// yields `None` for an error. The blocks are read once, so they bypass the main block cache.
+    pub(super) fn read_table_keys(
+        &self,
+        table: &TableFilter,
+        range: Range<Vec<u8>>,
+    ) -> impl Iterator<Item = Option<(Slice, usize)>> {
+        let handle = self.garbage_handle(table).unwrap_or(&table.table);
+        let entries = handle.range(Slice::from(range.start)..Slice::from(range.end)).map(Result::ok);
+        let live = entries.filter(|entry| !entry.as_ref().is_some_and(|entry| entry.key.is_tombstone()));
+        live.map(|entry| entry.map(|entry| (entry.key.user_key, entry.value.len())))
     }
 
     /// Returns the handle through which garbage collection reads a table. A second handle duplicates the top-level

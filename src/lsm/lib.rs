@@ -16,6 +16,7 @@ mod generation;
 mod internals;
 mod levels;
 mod manifest;
+mod name_index;
 mod options;
 mod rebuild;
 mod scan;

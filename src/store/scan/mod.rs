@@ -15,7 +15,7 @@ use sloop_replication::merkle::LeafIndex;
 use sloop_wire::ring::Ring;
 
 use self::page_reader::PageReader;
-pub use self::readahead::Readahead;
+pub use self::readahead::{Readahead, SEEK_COST_BYTES};
 use crate::read::ReadTree;
 use crate::{UnflushedKey, keyspace};
 

@@ -20,7 +20,7 @@ use crate::read::{ReadTree, TreeRevision};
 
 /// The cost of a seek, which reads a block of every overlapping table, in bytes of a sequential read. This much of a
 /// leaf is read at a time, so the buffers of a listing take about 1 MiB.
-const SEEK_COST_BYTES: usize = 16 * 1024;
+pub const SEEK_COST_BYTES: usize = 16 * 1024;
 
 /// Maximum number of listings that have buffers.
 const MAX_LISTINGS: usize = 64;

@@ -92,7 +92,7 @@ impl KeyCommand {
         now: WallTime,
     ) -> Result<(Request, Format), Error> {
         Ok(match self {
-            KeyCommand::Read(format) => (get(key), format),
+            KeyCommand::Read(format) => (read(key, format), format),
             KeyCommand::Set => {
                 let value = encode_string(args.required()?)?;
                 let options = SetOptions::parse(args, &["ex", "px", "nx", "xx", "get", "keepttl", "exat", "pxat"])?;
@@ -243,7 +243,7 @@ impl MultiKeyCommand {
     pub(crate) fn next_request(self, db: Database, args: &mut Args) -> Result<Request, Error> {
         let key = db.key(args.required()?)?;
         Ok(match self {
-            MultiKeyCommand::Get | MultiKeyCommand::Exists => get(key),
+            MultiKeyCommand::Get | MultiKeyCommand::Exists => read(key, self.format()),
             MultiKeyCommand::Set => put(key, encode_string(args.required()?)?, None),
             MultiKeyCommand::Delete => edit(key, Change::Delete, None, self.format()).0,
         })
@@ -332,6 +332,12 @@ fn options(expiry: Option<Expiry>) -> RequestOptions {
 
 pub(crate) fn get(key: Key) -> Request {
     Request::Get(Get::new(key))
+}
+
+/// Returns the get from whose result a reply in this format is made.
+fn read(key: Key, format: Format) -> Request {
+    let may_omit_values = matches!(format, Format::Exists | Format::Expiry { .. });
+    Request::Get(Get { options: RequestOptions { may_omit_values, ..RequestOptions::default() }, ..Get::new(key) })
 }
 
 fn put(key: Key, value: Value, expiry: Option<Expiry>) -> Request {

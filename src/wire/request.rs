@@ -549,6 +549,7 @@ fn get_options(from: &mut Reader, extra_flags: u8) -> Result<(RequestOptions, u8
         retry: flags & RETRY != 0,
         age_ms: 0,
         replica_names: flags & NAMES != 0,
+        may_omit_values: false,
         timeout_ms: from.u32("timeout")?,
         max_staleness_ms: if flags & STALENESS == 0 { None } else { Some(from.u32("staleness")?) },
         expiry: match flags & (TTL | EXPIRY) {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use sloop_wire::message::{Get, QuorumReport, ReadResult, Reply, Request};
 use sloop_wire::ring::Partition;
 use sloop_wire::timeouts::PING_INTERVAL;
-use sloop_wire::types::{Instant, Key, NodeId};
+use sloop_wire::types::{Instant, Key, NodeId, Value};
 use smallvec::SmallVec;
 
 use super::register::Batch;
@@ -21,6 +21,7 @@ use super::router::Router;
 use crate::causality::{Floor, VersionSet};
 use crate::collections::table::Table;
 use crate::collections::timers::Timers;
+use crate::ids::ClusterVersion;
 use crate::io::store::LocalStore;
 use crate::io::{Cached, LoadMode, LoadResult};
 use crate::paxos::rules::Nodes;
@@ -42,6 +43,8 @@ pub(crate) struct Reader {
 struct Read {
     reply_to: ReplyTo,
     key: Key,
+    /// Whether the result needs the value.
+    mode: LoadMode,
     partition: Partition,
     phase: Phase,
     /// The replicas that have been asked, and have not responded.
@@ -92,12 +95,14 @@ impl Reader {
         router: &mut Router,
         reply_to: ReplyTo,
         key: Key,
+        mode: LoadMode,
     ) {
         let now = state.now.instant;
         let mut read = Read {
             reply_to,
             partition: state.ring.partition(&key),
             key,
+            mode,
             phase: Phase::Loading,
             awaited: Nodes::new(),
             unasked: Nodes::new(),
@@ -114,7 +119,7 @@ impl Reader {
             _ if !state.is_voting_replica(read.partition) => read.delegate(state),
             Cached::Hit(register) => read.confirm(state, register),
             Cached::Miss => {
-                state.load(LoadPurpose::QuorumRead(reply_to.requester), read.key.clone(), LoadMode::Complete);
+                state.load(LoadPurpose::QuorumRead(reply_to.requester), read.key.clone(), mode);
                 Progress::Waiting(PING_INTERVAL)
             }
         };
@@ -259,7 +264,8 @@ impl Read {
                 let digest = register.as_ref().map(|register| register.digest());
                 PeerRequest::Confirm(Confirm { key, epoch: self.epoch, digest })
             }
-            Phase::Loading | Phase::Delegating => PeerRequest::QuorumRead(key),
+            _ if state.view.version < ClusterVersion::SIXTH => PeerRequest::QuorumRead(key, LoadMode::Complete),
+            Phase::Loading | Phase::Delegating => PeerRequest::QuorumRead(key, self.mode),
         };
         self.awaited.push(node);
         state.send(node, self.partition, request, RpcPurpose::QuorumRead(self.reply_to.requester));
@@ -325,7 +331,12 @@ impl Read {
         if state.epoch() != self.epoch || state.acceptor_statuses.losses() != self.losses {
             return None;
         }
-        let result = read_confirmed(state, &self.key, register.as_deref(), self.confirmed)?;
+        let mut result = read_confirmed(state, &self.key, register.as_deref(), self.confirmed)?;
+        if self.mode != LoadMode::Complete
+            && let Some(sibling) = result.siblings.first_mut()
+        {
+            sibling.value = Value::default();
+        }
         state.stats.paxos_quorum_reads += 1;
         Some(result)
     }

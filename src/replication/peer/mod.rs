@@ -14,6 +14,7 @@ use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{ActorId, Key, NodeId, WallTime};
 
 use super::causality::{AcceptorRecord, Ballot, CausalHistory, OperationHash, Replacement, Splice, VersionSet};
+use super::io::LoadMode;
 use super::limits::MIN_LARGE_SET_BYTES;
 use super::merkle::{LEAVES_PER_TREE, LeafSet, RegisterLeaves};
 use crate::causality::entries::EncodedEntries;
@@ -59,8 +60,8 @@ pub enum PeerRequest {
     /// Confirm the register of a quorum read. Answered by [`PeerResponse::DigestMatch`] or [`Rejection::Unconfirmed`].
     Confirm(Confirm),
     /// Read a linearizable key without its proposer. Answered by [`PeerResponse::Outcome`] or
-    /// [`Rejection::Unconfirmed`].
-    QuorumRead(Key),
+    /// [`Rejection::Unconfirmed`]. With [`LoadMode::Head`], which needs cluster version 6, the value is empty.
+    QuorumRead(Key, LoadMode),
     /// Fail the forwarded attempts of a waiting put, whose client has hung up. Answered by [`PeerResponse::Ack`].
     Withdraw { key: Key, operation: OperationNumber },
     /// Count the backlog of hints that the shard of this partition has for `target`, in all of its partitions. Answered
@@ -539,7 +540,7 @@ impl PeerRequest {
         match self {
             PeerRequest::Fetch(_) => true,
             PeerRequest::Merge(merge) => !merge.versions.is_large(),
-            PeerRequest::Forward(_) | PeerRequest::QuorumRead(_) | PeerRequest::Recover(_) => false,
+            PeerRequest::Forward(_) | PeerRequest::QuorumRead(..) | PeerRequest::Recover(_) => false,
             PeerRequest::Vote(vote) => vote.bytes() < MIN_LARGE_SET_BYTES,
             PeerRequest::Ping(_) | PeerRequest::Confirm(_) => true,
             PeerRequest::Gather(_) | PeerRequest::Relay(..) => false,
@@ -563,7 +564,7 @@ impl PeerRequest {
             PeerRequest::Recover(_) | PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } => false,
             PeerRequest::Forward(request) => request.is_write(),
             PeerRequest::Vote(vote) => vote.is_accept(),
-            PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => false,
+            PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(..) => false,
             PeerRequest::Relay(..) => false,
         }
     }
@@ -586,7 +587,7 @@ impl PeerRequest {
             PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => Some(&merge.key),
             PeerRequest::Sending(key) | PeerRequest::Vote(Vote { key, .. }) => Some(key),
             PeerRequest::Fetch(Fetch { key, .. }) => Some(key),
-            PeerRequest::Confirm(Confirm { key, .. }) | PeerRequest::QuorumRead(key) => Some(key),
+            PeerRequest::Confirm(Confirm { key, .. }) | PeerRequest::QuorumRead(key, _) => Some(key),
             PeerRequest::Withdraw { key, .. } => Some(key),
             PeerRequest::Forward(request) => request.key(),
             PeerRequest::Changes(..) | PeerRequest::Gather(_) | PeerRequest::Relay(..) => None,
@@ -602,7 +603,7 @@ impl PeerRequest {
             | PeerRequest::Offer(Merge { key, .. })
             | PeerRequest::Sending(key)
             | PeerRequest::Confirm(Confirm { key, .. })
-            | PeerRequest::QuorumRead(key)
+            | PeerRequest::QuorumRead(key, _)
             | PeerRequest::Withdraw { key, .. }
             | PeerRequest::Vote(Vote { key, .. })
             | PeerRequest::Fetch(Fetch { key, .. }) => ring.partition(key),
@@ -703,7 +704,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
         PeerRequest::Fetch(_) | PeerRequest::Compare(_) => 0,
         PeerRequest::Vote(vote) => vote.bytes(),
         PeerRequest::Relay(_, request) => return peer_request_bytes(request),
-        PeerRequest::Sending(_) | PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => 0,
+        PeerRequest::Sending(_) | PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(..) => 0,
         PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } | PeerRequest::Gather(_) => 0,
     };
     OVERHEAD_BYTES + payload_bytes

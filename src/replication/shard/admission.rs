@@ -10,7 +10,7 @@ use crate::ids::RequestId;
 use crate::io::arrival::Arrival;
 use crate::io::store::{AdmissionError, LocalStore};
 use crate::io::tenant::Tenant;
-use crate::io::{Cached, Effect};
+use crate::io::{Cached, Effect, LoadMode};
 use crate::paxos::acceptor;
 use crate::peer::{PeerRequest, PeerResponse, Rejection, has_large_value};
 use crate::replica;
@@ -146,7 +146,8 @@ impl Shard {
         }
         match (key, store_error) {
             (Some(key), _) if matches!(request, Request::Get(_)) && request.validate().is_ok() => {
-                paxos.reader.start(state, store, &mut paxos.router, reply_to, key);
+                let mode = if request.options().may_omit_values { LoadMode::Head } else { LoadMode::Complete };
+                paxos.reader.start(state, store, &mut paxos.router, reply_to, key, mode);
             }
             // Only the store of the proposer matters, which may be another node.
             (Some(key), _) => paxos.router.on_request(state, reply_to, key, request, None),

@@ -74,7 +74,9 @@ impl Shard {
             PeerRequest::Confirm(confirm) => {
                 replica::serve_when_loaded(state, store, reply_to, ReplicaRequest::Confirm(confirm))
             }
-            PeerRequest::QuorumRead(key) => paxos.reader.start(state, store, &mut paxos.router, reply_to, key),
+            PeerRequest::QuorumRead(key, mode) => {
+                paxos.reader.start(state, store, &mut paxos.router, reply_to, key, mode)
+            }
             PeerRequest::Withdraw { key, operation } => {
                 self.write_stall.withdraw(|_, request| {
                     request.and_then(Request::key) == Some(&key)

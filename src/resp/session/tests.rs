@@ -336,6 +336,18 @@ fn large_part_out_of_turn_is_reread() {
 }
 
 #[test]
+fn only_a_lone_exists_or_ttl_may_omit_the_value() {
+    let omissions = |commands: &[&str]| {
+        let mut session = session();
+        run(&mut session, commands, false);
+        Vec::from_iter(std::iter::from_fn(|| session.start(START, 0)).map(|it| it.request.options().may_omit_values))
+    };
+    assert_eq!(omissions(&["EXISTS app:a app:b", "PTTL app:c", "TYPE app:d"]), [true, true, true, false]);
+    assert_eq!(omissions(&["EXISTS app:a", "GET app:a"]), [false]);
+    assert_eq!(omissions(&["MULTI", "TTL app:a", "GET app:a", "EXEC"]), [false]);
+}
+
+#[test]
 fn reads_that_share_a_get_keep_its_value() {
     let (_, replies) = replies_in_reverse(&["EXISTS app:a", "STRLEN app:a"], 100_000);
     assert_eq!(replies, ":1\r\n:100000\r\n");

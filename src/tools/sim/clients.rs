@@ -575,5 +575,6 @@ fn random_options(env: &mut Env, is_write: bool) -> RequestOptions {
         send_time: None,
         expiry: None,
         replica_names: false,
+        may_omit_values: false,
     }
 }

@@ -292,7 +292,7 @@ impl Coverage {
             PeerRequest::Vote(vote) if vote.is_accept() => CoveragePoint::RequestAccept,
             PeerRequest::Vote(_) => CoveragePoint::RequestPrepare,
             PeerRequest::Confirm(_) => CoveragePoint::RequestConfirm,
-            PeerRequest::QuorumRead(_) => CoveragePoint::RequestQuorumRead,
+            PeerRequest::QuorumRead(..) => CoveragePoint::RequestQuorumRead,
             PeerRequest::Ping(_) => CoveragePoint::RequestPing,
             PeerRequest::List(_) | PeerRequest::Changes(..) | PeerRequest::Gather(_) => CoveragePoint::RequestList,
             PeerRequest::Gc(gc) => match gc.step {

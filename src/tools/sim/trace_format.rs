@@ -159,7 +159,7 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
             Some(register) => format!("accept {} {} in ballot {}", vote.key, versions(register), ballot(vote.ballot)),
         },
         PeerRequest::Confirm(confirm) => format!("confirm {}", confirm.key),
-        PeerRequest::QuorumRead(key) => format!("read {key}"),
+        PeerRequest::QuorumRead(key, _) => format!("read {key}"),
         PeerRequest::Withdraw { key, .. } => format!("withdraw {key}"),
         PeerRequest::CountHints { .. } => "count hints".to_owned(),
         PeerRequest::Changes(_, query) => format!("change log from {:?}", query.from),

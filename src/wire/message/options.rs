@@ -31,6 +31,9 @@ pub struct RequestOptions {
     pub expiry: Option<Expiry>,
     /// Asks for the names of the replicas that responded to a GET.
     pub replica_names: bool,
+    /// Allows the reply to a GET to have empty values, which then need not be read. It is not encoded, so only a node's
+    /// own front ends can set it.
+    pub may_omit_values: bool,
 }
 
 impl RequestOptions {

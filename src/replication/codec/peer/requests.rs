@@ -19,7 +19,7 @@ use crate::causality::encoding::{
 use crate::causality::{CausalHistory, OperationHash};
 use crate::codec::changes::{get_gather, get_log_query, put_gather, put_log_query};
 use crate::codec::sets::put_partitions;
-use crate::io::SenderState;
+use crate::io::{LoadMode, SenderState};
 use crate::peer::{BeforeWrite, Confirm, Fetch, List, Merge, PeerRequest, TreeLevel};
 
 const MERGE: u8 = 0x21;
@@ -44,6 +44,7 @@ const CHANGES: u8 = 0x38;
 const GATHER: u8 = 0x39;
 const COUNTED: u8 = 0x3a;
 const RELAY: u8 = 0x3b;
+const QUORUM_READ_HEAD: u8 = 0x3e;
 const RANGE: u8 = 0x3f;
 
 const READS_USE_LAYOUT: u8 = 1;
@@ -128,7 +129,8 @@ fn request_kind(request: &PeerRequest) -> u8 {
         PeerRequest::Vote(_) => PREPARE,
         PeerRequest::Ping(_) => PING,
         PeerRequest::Confirm(_) => CONFIRM,
-        PeerRequest::QuorumRead(_) => QUORUM_READ,
+        PeerRequest::QuorumRead(_, LoadMode::Complete) => QUORUM_READ,
+        PeerRequest::QuorumRead(..) => QUORUM_READ_HEAD,
         PeerRequest::Withdraw { .. } => WITHDRAW,
         PeerRequest::CountHints { .. } => COUNT_HINTS,
         PeerRequest::Changes(..) => CHANGES,
@@ -176,7 +178,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
             out.put_u64_le(*epoch);
             put_option(out, *digest, |out, digest| out.put_u64_le(digest));
         }
-        PeerRequest::QuorumRead(key) => put_key(out, key),
+        PeerRequest::QuorumRead(key, _) => put_key(out, key),
         PeerRequest::Withdraw { key, operation } => {
             put_key(out, key);
             out.put_u64_le(operation.writer);
@@ -248,7 +250,8 @@ fn get_request_body(body: &mut Reader, kind: u8) -> Result<PeerRequest> {
             epoch: body.u64("epoch")?,
             digest: body.option("flags", |body| body.u64("digest"))?,
         }),
-        QUORUM_READ => PeerRequest::QuorumRead(body.key()?),
+        QUORUM_READ => PeerRequest::QuorumRead(body.key()?, LoadMode::Complete),
+        QUORUM_READ_HEAD => PeerRequest::QuorumRead(body.key()?, LoadMode::Head),
         WITHDRAW => PeerRequest::Withdraw {
             key: body.key()?,
             operation: OperationNumber { writer: body.u64("writer")?, number: body.u64("number")? },

@@ -28,7 +28,7 @@ use crate::causality::{
     VersionSet,
 };
 use crate::codec::peer::PeerEnvelope;
-use crate::io::SenderState;
+use crate::io::{LoadMode, SenderState};
 use crate::merkle::{LeafIndex, LeafSet, RegisterLeaves};
 use crate::peer::background_work::BackgroundWork;
 use crate::peer::{
@@ -185,7 +185,8 @@ prop_compose! {
     ) -> RequestOptions {
         let send_time = send_time.map(|(sent_at_ms, max_delay_ms)| SendTime { sent_at_ms, max_delay_ms });
         let age_ms = 0;
-        RequestOptions { quorum, strict, retry, age_ms, timeout_ms, max_staleness_ms, send_time, expiry, replica_names }
+        let options = RequestOptions { quorum, strict, retry, age_ms, timeout_ms, ..RequestOptions::default() };
+        RequestOptions { max_staleness_ms, send_time, expiry, replica_names, ..options }
     }
 }
 
@@ -696,7 +697,8 @@ fn peer_request() -> BoxedStrategy<PeerRequest> {
             epoch,
             digest
         })),
-        key().prop_map(PeerRequest::QuorumRead),
+        (key(), prop_oneof![Just(LoadMode::Head), Just(LoadMode::Complete)])
+            .prop_map(|(key, mode)| PeerRequest::QuorumRead(key, mode)),
         (key(), any::<u64>(), any::<u64>()).prop_map(|(key, writer, number)| {
             PeerRequest::Withdraw { key, operation: OperationNumber { writer, number } }
         }),

@@ -27,7 +27,7 @@ use crate::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, decode_peer_response, encode_peer_error,
     encode_peer_response,
 };
-use crate::io::SenderState;
+use crate::io::{LoadMode, SenderState};
 use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::background_work::BackgroundWork;
 use crate::peer::{
@@ -164,6 +164,7 @@ fn options() -> RequestOptions {
         send_time: None,
         expiry: None,
         replica_names: false,
+        may_omit_values: false,
     }
 }
 
@@ -630,7 +631,8 @@ fn peer_requests() -> Vec<Sample> {
         ("accept", vote(VoteKind::Accept { register, splice: None, fits_reserve: true })),
         ("accept-splice", vote(spliced)),
         ("confirm", PeerRequest::Confirm(Confirm { key: key("=k"), epoch: 2, digest: Some(7) })),
-        ("quorum-read", PeerRequest::QuorumRead(key("=k"))),
+        ("quorum-read", PeerRequest::QuorumRead(key("=k"), LoadMode::Complete)),
+        ("quorum-read-head", PeerRequest::QuorumRead(key("=k"), LoadMode::Head)),
         ("withdraw", PeerRequest::Withdraw { key: key("=k"), operation: OperationNumber { writer: 7, number: 9 } }),
         ("ping", PeerRequest::Ping(Partition(5))),
         (

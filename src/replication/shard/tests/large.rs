@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 
 use super::*;
 use crate::ids::{PeerRequestId, TicketId};
-use crate::io::LoadMode;
 use crate::peer::RpcError;
 use crate::ring::ReplicationConfig;
 
@@ -149,4 +148,14 @@ fn read_fetches_values_when_digests_differ() {
     cluster.write(delete("k"));
     cluster.assert_all_store(&[]);
     assert!(cluster.value_bytes_read > 0, "the coordinator merges the version that it has missed");
+}
+
+#[test]
+fn get_that_may_omit_the_value_reads_none() {
+    let mut harness = Harness::new();
+    harness.write(put("=k", "value"));
+    let options = RequestOptions { may_omit_values: true, ..RequestOptions::default() };
+    let siblings = harness.read(Get { options, ..Get::new(key("=k")) }).siblings;
+    assert_eq!((siblings.len(), harness.value_loads), (1, 0));
+    assert_eq!((harness.values("=k"), harness.value_loads), (vec!["value".to_owned()], 1));
 }

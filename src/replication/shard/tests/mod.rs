@@ -34,7 +34,7 @@ use crate::io::arrival::Arrival;
 use crate::io::scan::Scanner;
 use crate::io::store::{AdmissionError, Uncached};
 use crate::io::tenant::Tenant;
-use crate::io::{Append, Cached, Hint, Mutation, Unreadable};
+use crate::io::{Append, Cached, Hint, LoadMode, Mutation, Unreadable};
 use crate::limits::{DEDUP_WINDOW, MAX_PENDING_REQUESTS, MAX_PENDING_WRITE_BYTES};
 use crate::merkle::MerkleTrees;
 use crate::peer::{GcRequest, GcStep, PeerRequest};
@@ -77,6 +77,8 @@ struct Harness {
     replies: BTreeMap<RequestId, Outcome>,
     requests: u64,
     syncs: usize,
+    /// Number of loads that have asked for values.
+    value_loads: usize,
     /// The replaced operations in the synced WAL records.
     replaced: Vec<Replacement>,
     /// Whether every key is a cache hit.
@@ -107,6 +109,7 @@ impl Harness {
             replies: BTreeMap::new(),
             requests: 0,
             syncs: 0,
+            value_loads: 0,
             replaced: vec![],
             is_cached: false,
             is_store_full: false,
@@ -124,8 +127,9 @@ impl Harness {
         };
         self.shard.handle(Now { instant: self.now, wall: WallTime(self.now.0) }, input, &mut memory, &mut effects);
         for effect in effects {
-            if !matches!(effect, Effect::Load { .. }) {
-                self.effects.push(format!("{effect:?}"));
+            match effect {
+                Effect::Load { mode, .. } => self.value_loads += usize::from(mode == LoadMode::Complete),
+                _ => self.effects.push(format!("{effect:?}")),
             }
             match effect {
                 Effect::PeerRequest { .. }

@@ -102,7 +102,12 @@ impl Steps {
         let call = self.call_mut(position);
         call.followers = followers;
         let started_at = *call.started_at.get_or_insert(now);
-        Some(Attempt { position, request: pipeline.unwrap_or_else(|| call.as_sent().clone()), started_at, followers })
+        let mut request = pipeline.unwrap_or_else(|| call.as_sent().clone());
+        if let Request::Get(get) = &mut request {
+            // The other reads that this one serves may need the value.
+            get.options.may_omit_values &= followers == 0 && matches!(call.request, Request::Get(_));
+        }
+        Some(Attempt { position, request, started_at, followers })
     }
 
     /// Finishes a request, or lets it run again. A value that was read is dropped if it would have to wait in a full

@@ -24,6 +24,15 @@ pub(crate) fn on_request(state: &mut ShardState, store: &mut impl LocalStore, re
     }
 }
 
+/// Returns whether a request that is waiting for its key needs the value that `head` omits.
+pub(crate) fn needs_value(state: &ShardState, requester: Requester, head: &VersionSet) -> bool {
+    let Some(PendingResponse::Vote(request)) = state.pending_responses.get(requester) else { return false };
+    match &request.kind {
+        VoteKind::Prepare { known } => *known != Some(head.digest()),
+        VoteKind::Accept { register, splice, .. } => splice.is_some() || !register.supersedes(head),
+    }
+}
+
 /// Votes on a key that the store has loaded, and returns the key's register afterwards.
 pub(crate) fn on_key_loaded(state: &mut ShardState, requester: Requester, newest: KeyVersions) -> KeyVersions {
     match state.pending_responses.remove(requester) {

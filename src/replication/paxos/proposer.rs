@@ -21,7 +21,7 @@ use sloop_wire::timeouts::{HUNG_DISK_TIMEOUT, MAX_BALLOT_DELAY, MAX_WRITE_STALL,
 use sloop_wire::types::{Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
-use super::register::Batch;
+use super::register::{Batch, ignores_value};
 use super::router::{Pending, Router};
 use super::tracker::QuorumTracker;
 use crate::causality::{Ballot, Splice};
@@ -91,6 +91,8 @@ struct Round {
     highest: KeyVersions,
     /// The highest upper bound on the time that a voter of the prepare has sent.
     time_upper_bound: WallTime,
+    /// Whether the batch has turned out to keep the value, so that the head of the register is not enough.
+    keeps_value: bool,
 }
 
 type Replies = SmallVec<(Requester, Outcome), 1>;
@@ -215,6 +217,13 @@ impl Proposer {
                 }
             }
         });
+    }
+
+    /// Returns whether a round needs more than the head of its key.
+    pub(crate) fn needs_value(&self, router: &Router, key: &Key, id: RoundId) -> bool {
+        let Some(ActiveKey { round: Some(round), waiters, .. }) = self.keys.get(key) else { return false };
+        let mut batch = round.requests.iter().chain(waiters).filter_map(|requester| router.get(*requester));
+        round.id == id && (round.keeps_value || !batch.all(|pending| ignores_value(&pending.request)))
     }
 
     /// Continues a round whose key the store has loaded, and returns the key's register afterwards.
@@ -443,6 +452,7 @@ impl ActiveKey {
             prepared: None,
             highest: None,
             time_upper_bound: WallTime::default(),
+            keeps_value: false,
         });
     }
 
@@ -507,6 +517,11 @@ impl ActiveKey {
         if (!needs_accept || needs_time) && round.prepared.is_none() {
             round.replies.clear();
             self.prepare(cx, ballot, &newest);
+            return newest;
+        }
+        if needs_accept && batch.keeps_value() && base.as_ref().is_some_and(|base| base.is_head()) {
+            round.replies.clear();
+            (round.phase, round.keeps_value) = (Phase::Ready, true);
             return newest;
         }
         round.requests.clear();

@@ -111,7 +111,7 @@ impl Shard {
         while let Some(task) = tasks.pop_front() {
             let has_room = budget > 0 && self.state.store_room > 0;
             let Some(task) = (if has_room { Some(task) } else { self.postpone(key, task) }) else { continue };
-            if newest.as_deref().is_some_and(|newest| newest.is_head() && self.needs_values(&task, newest)) {
+            if newest.as_deref().is_some_and(|newest| newest.is_head() && self.needs_values(key, &task, newest)) {
                 tasks.push_front(task);
                 return self.state.load_values(load, key.clone(), tasks);
             }
@@ -166,14 +166,15 @@ impl Shard {
     }
 
     /// Returns whether a task may store or send any of the values that `head` omits.
-    fn needs_values(&self, task: &KeyTask, head: &VersionSet) -> bool {
+    fn needs_values(&self, key: &Key, task: &KeyTask, head: &VersionSet) -> bool {
         match task {
             KeyTask::Write(requester) => self.coordinator.needs_values(&self.state, *requester, head),
             KeyTask::Serve(requester) => replica::needs_values(&self.state, *requester, head),
             KeyTask::Merge(versions) | KeyTask::Pulled(_, versions) | KeyTask::Copied(_, versions) => {
                 !versions.replaces_values_of(head)
             }
-            KeyTask::Vote(_) | KeyTask::Propose(_) => true,
+            KeyTask::Vote(requester) => acceptor::needs_value(&self.state, *requester, head),
+            KeyTask::Propose(round) => self.paxos.proposer.needs_value(&self.paxos.router, key, *round),
             KeyTask::DropValues => false,
         }
     }

@@ -83,8 +83,9 @@ pub(crate) struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    /// Starts from a key's newest versions, which must not be a head, or from the partition's `floor` if the key is not
-    /// stored. `now` is the cluster time.
+    /// Starts from a key's newest versions, or from the partition's `floor` if the key is not stored. `now` is the
+    /// cluster time. With a head, every request must [ignore the value](ignores_value), and the result must not be
+    /// proposed if it [keeps the value](Batch::keeps_value).
     ///
     /// If the value has expired, the batch starts with a delete. Merely hiding the value would let a proposer with a
     /// slower clock return it again. A value that garbage collection has dropped has expired, whatever `now` says.
@@ -113,7 +114,8 @@ impl<'a> Batch<'a> {
             && let Some(register) = version.register()
         {
             batch.register = Cow::Borrowed(register);
-            batch.base = (register.revision, version.value.as_ref().map_or(0, Value::len));
+            let omitted_bytes = newest.map_or(0, VersionSet::omitted_bytes);
+            batch.base = (register.revision, version.value.as_ref().map_or(0, Value::len) + omitted_bytes);
             batch.value = version.value.clone();
             batch.written_at = version.written_at;
             batch.expires_at = version.expires_at();
@@ -129,6 +131,11 @@ impl<'a> Batch<'a> {
     /// Returns whether the register differs from the one that the batch started with.
     pub(crate) fn is_changed(&self) -> bool {
         self.is_changed
+    }
+
+    /// Returns whether the register still has the value that the batch started with, because nothing was written.
+    pub(super) fn keeps_value(&self) -> bool {
+        self.value.is_some() && self.register.revision == self.base.0
     }
 
     /// Returns whether a full disk may store the register: it is unchanged or has no value, or its value is small and
@@ -459,6 +466,16 @@ impl<'a> Batch<'a> {
         }
         self.is_changed = true;
     }
+}
+
+/// Returns whether neither the reply to a request nor what it writes depends on the bytes of the current value.
+pub(super) fn ignores_value(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Put(_)
+            | Request::Delete(_)
+            | Request::Edit(Edit { change: Change::Delete | Change::Set { .. }, returns_previous: false, .. })
+    )
 }
 
 /// Returns whether a write's mode, which needs the `expected` revision, holds for a key with the `visible` one.

@@ -152,10 +152,38 @@ fn read_fetches_values_when_digests_differ() {
 
 #[test]
 fn get_that_may_omit_the_value_reads_none() {
-    let mut harness = Harness::new();
+    let mut harness = Harness { has_large_keys: true, ..Harness::new() };
     harness.write(put("=k", "value"));
     let options = RequestOptions { may_omit_values: true, ..RequestOptions::default() };
     let siblings = harness.read(Get { options, ..Get::new(key("=k")) }).siblings;
     assert_eq!((siblings.len(), harness.value_loads), (1, 0));
     assert_eq!((harness.values("=k"), harness.value_loads), (vec!["value".to_owned()], 1));
+}
+
+#[test]
+fn register_is_replaced_and_deleted_without_its_value() {
+    let mut harness = Harness { has_large_keys: true, ..Harness::new() };
+    harness.write(put("=k", "first"));
+    harness.write(put("=k", "second"));
+    let rejected = harness.call(put_as("=k", "third", WriteMode::Absent, None));
+    assert!(matches!(rejected, Err(ServerError::PreconditionFailed { .. })), "{rejected:?}");
+    let id = harness.request(Request::Edit(Edit::new(key("=k"), Change::Delete)));
+    harness.sync();
+    assert!(matches!(harness.outcome(id), Ok(Reply::Edit(result)) if result.applied));
+    assert_eq!(harness.value_loads, 0);
+    assert_eq!(harness.values("=k"), [""; 0]);
+}
+
+#[test]
+fn rejected_write_that_rewrites_the_register_keeps_its_value() {
+    let mut harness = Harness { has_large_keys: true, ..Harness::new() };
+    harness.write(put("=k", "first"));
+    let Request::Put(mut retry) = put_as("=k", "second", WriteMode::Absent, Some("id")) else { panic!("not a put") };
+    retry.options.retry = true;
+    let before = harness.durable[&key("=k")].rank();
+    let id = harness.request(Request::Put(retry));
+    harness.sync();
+    assert!(matches!(harness.outcome(id), Err(ServerError::PreconditionFailed { .. })));
+    assert!(harness.durable[&key("=k")].rank() > before, "the register records the rejection");
+    assert_eq!(harness.values("=k"), ["first"]);
 }

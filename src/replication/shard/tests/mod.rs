@@ -81,6 +81,8 @@ struct Harness {
     value_loads: usize,
     /// The replaced operations in the synced WAL records.
     replaced: Vec<Replacement>,
+    /// Whether a load returns only the head if it may.
+    has_large_keys: bool,
     /// Whether every key is a cache hit.
     is_cached: bool,
     is_store_full: bool,
@@ -111,6 +113,7 @@ impl Harness {
             syncs: 0,
             value_loads: 0,
             replaced: vec![],
+            has_large_keys: false,
             is_cached: false,
             is_store_full: false,
             tenant: Tenant::SOLE,
@@ -144,6 +147,10 @@ impl Harness {
                 }
                 Effect::ReadChangeLog { .. } | Effect::DiscardChangeLog { .. } => {
                     unreachable!("the simulator tests the change feed")
+                }
+                Effect::Load { load, key, mode: LoadMode::Head } if self.has_large_keys => {
+                    let head = self.durable.get(&key).map(|versions| Arc::new(versions.head()));
+                    self.feed(Input::Loaded { load, result: Ok(head) });
                 }
                 Effect::Load { load, key, .. } => match &mut self.stalled_loads {
                     Some(stalled) => stalled.push((load, key)),

@@ -184,10 +184,12 @@ impl VersionSet {
     /// Returns the copy of a register that `voter` stores as its vote.
     #[must_use]
     pub fn with_voter(mut self: Arc<Self>, voter: NodeId) -> Arc<VersionSet> {
+        let checksum = self.versions.known_checksum();
         let extras = Arc::make_mut(&mut self).versions.first_mut().and_then(|version| version.extras.as_mut());
         if let Some(Kind::Register(register)) = extras.map(|extras| &mut extras.kind) {
             register.voter = Some(voter);
         }
+        self.versions.set_checksum(checksum);
         self
     }
 

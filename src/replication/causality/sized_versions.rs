@@ -1,21 +1,24 @@
-//! A list of versions that remembers its size.
+//! A list of versions that remembers its size, and the checksum of a register's value.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::Version;
 
 /// The versions of a [`VersionSet`](super::VersionSet). The queues, the log and the memtable of each replica all need
-/// the size of a write, so it is computed once. Any mutable access resets it.
+/// the size of a write, so it is computed once. Any mutable access resets what is remembered.
 #[derive(Default)]
 pub(super) struct SizedVersions {
     versions: SmallVec<Version, 1>,
     /// The result of [`SizedVersions::bytes`], or 0 if it is unknown. It is atomic because threads share version sets.
     bytes: AtomicUsize,
+    /// The result of [`SizedVersions::checksum`], or 0 if it is unknown.
+    checksum: AtomicU64,
 }
 
 impl SizedVersions {
@@ -28,6 +31,25 @@ impl SizedVersions {
         }
     }
 
+    /// Returns the checksum of the first value.
+    pub(super) fn checksum(&self) -> u64 {
+        if self.known_checksum() == 0 {
+            let value = self.versions.first().and_then(|version| version.value.as_ref());
+            self.set_checksum(value.map_or(0, |value| xxh3_64(value.as_bytes())));
+        }
+        self.known_checksum()
+    }
+
+    /// Returns that checksum if it has been computed, and otherwise 0.
+    pub(super) fn known_checksum(&self) -> u64 {
+        self.checksum.load(Relaxed)
+    }
+
+    /// Takes over the checksum of a list with the same first value.
+    pub(super) fn set_checksum(&self, checksum: u64) {
+        self.checksum.store(checksum, Relaxed);
+    }
+
     fn measure(&self) -> usize {
         let bytes = self.versions.iter().map(Version::bytes).sum();
         self.bytes.store(bytes, Relaxed);
@@ -38,7 +60,7 @@ impl SizedVersions {
 impl From<SmallVec<Version, 1>> for SizedVersions {
     #[inline]
     fn from(versions: SmallVec<Version, 1>) -> SizedVersions {
-        SizedVersions { versions, bytes: AtomicUsize::new(0) }
+        SizedVersions { versions, bytes: AtomicUsize::new(0), checksum: AtomicU64::new(0) }
     }
 }
 
@@ -55,6 +77,7 @@ impl DerefMut for SizedVersions {
     #[inline]
     fn deref_mut(&mut self) -> &mut Self::Target {
         *self.bytes.get_mut() = 0;
+        *self.checksum.get_mut() = 0;
         &mut self.versions
     }
 }
@@ -72,7 +95,7 @@ impl<'a> IntoIterator for &'a SizedVersions {
 impl Clone for SizedVersions {
     #[inline]
     fn clone(&self) -> SizedVersions {
-        self.versions.clone().into()
+        SizedVersions { checksum: AtomicU64::new(self.known_checksum()), ..self.versions.clone().into() }
     }
 }
 
@@ -95,6 +118,16 @@ mod tests {
     use sloop_wire::types::{Dot, Value, WallTime};
 
     use super::*;
+
+    #[test]
+    fn checksum_follows_changes() {
+        let value = Value::new("old").ok();
+        let version = Version { dot: Dot::NONE, value, written_at: WallTime(0), logical_time: 0, extras: None };
+        let mut list = SizedVersions { versions: [version].into(), ..SizedVersions::default() };
+        assert_eq!([list.checksum(), list.clone().known_checksum()], [xxh3_64(b"old"); 2]);
+        list[0].value = Value::new("new").ok();
+        assert_eq!(list.checksum(), xxh3_64(b"new"));
+    }
 
     #[test]
     fn size_follows_changes() {

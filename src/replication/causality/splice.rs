@@ -13,7 +13,6 @@ use memchr::memmem;
 use sloop_wire::codec::{Reader, Result, put_varint};
 use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::types::Value;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::VersionSet;
 
@@ -50,29 +49,34 @@ impl Splice {
         let new = value_of(next).filter(|new| new.len() >= min_kept_bytes)?;
         let old = value_of(base)?;
         let mut pieces = Vec::new();
-        compare(old, 0..old.len(), new.clone(), MAX_DEPTH, &mut pieces);
+        if std::ptr::eq(&old[..], &new[..]) {
+            pieces.push(Piece::Kept(0..old.len()));
+            next.versions.set_checksum(base.versions.known_checksum());
+        } else {
+            compare(old, 0..old.len(), new.clone(), MAX_DEPTH, &mut pieces);
+        }
         pieces.retain(|piece| piece.len() > 0);
         let is_worthwhile = kept_bytes(&pieces) >= min_kept_bytes.max(new.len() / 2);
-        is_worthwhile.then(|| Splice { base: base.digest(), checksum: xxh3_64(new), pieces })
+        is_worthwhile.then(|| Splice { base: base.digest(), checksum: next.versions.checksum(), pieces })
     }
 
     /// Returns `register` with the value that this splice builds, or `None` if it needs another base.
     pub fn apply(&self, base: &VersionSet, register: &VersionSet) -> Option<VersionSet> {
         let old = value_of(base).filter(|_| base.digest() == self.base)?;
-        let new = match &self.pieces[..] {
-            [Piece::Kept(range)] if *range == (0..old.len()) => old.clone(),
+        let (new, known_checksum) = match &self.pieces[..] {
+            [Piece::Kept(range)] if *range == (0..old.len()) => (old.clone(), base.versions.known_checksum()),
             pieces => {
                 let parts = pieces.iter().map(|piece| match piece {
                     Piece::New(bytes) => Some(&bytes[..]),
                     Piece::Kept(range) => old.get(range.clone()),
                 });
-                parts.collect::<Option<Vec<_>>>()?.concat().into()
+                (parts.collect::<Option<Vec<_>>>()?.concat().into(), 0)
             }
         };
-        let value = Value::new(new).ok().filter(|value| xxh3_64(value.as_bytes()) == self.checksum)?;
         let mut register = register.clone();
-        *register.versions.first_mut()?.value.as_mut()? = value;
-        Some(register)
+        *register.versions.first_mut()?.value.as_mut()? = Value::new(new).ok()?;
+        register.versions.set_checksum(known_checksum);
+        (register.versions.checksum() == self.checksum).then_some(register)
     }
 
     /// Returns the length of the value that this splice builds.
@@ -256,6 +260,19 @@ mod tests {
         for base in [register(1, "abcde"), register(2, "abXde"), register(2, "abc"), dropped] {
             assert_eq!(apply(base), None);
         }
+    }
+
+    #[test]
+    fn unchanged_value_keeps_its_checksum_but_is_still_checked() {
+        let value = Bytes::from(lines());
+        let [first, second, third] = [1, 2, 3].map(|counter| register(counter, value.clone()));
+        let splices = [(&first, &second), (&second, &third)].map(|(a, b)| Splice::between(a, b, 1).unwrap());
+        let copy = splices[0].apply(&register(1, lines()), &second.with_empty_values()).unwrap();
+        assert_ne!(copy.versions.known_checksum(), 0);
+        assert_eq!(splices[1].apply(&copy, &third.with_empty_values()).as_ref(), Some(&third));
+        let fork = register(2, lines().to_uppercase());
+        assert_ne!(fork.versions.checksum(), 0);
+        assert_eq!(splices[1].apply(&fork, &third.with_empty_values()), None);
     }
 
     #[test]

@@ -170,8 +170,15 @@ pub const MIN_LARGE_SET_BYTES: usize = 32 * 1024;
 /// ones are not worth the second round trip to a replica that is behind, or the read during crash recovery.
 pub const MIN_SPLICED_BYTES: usize = 1024;
 
-/// Total size of the accepts that a shard keeps in case their splices are refused. Further ones are sent whole.
-pub const MAX_WITHHELD_ACCEPT_BYTES: usize = 16 * 1024 * 1024;
+/// How many times more a patch must keep. An ordinary key has several coordinators, so its splices are refused more often.
+pub const FIELD_SPLICE_FACTOR: usize = 8;
+
+/// For how long the patches of a key are sent whole after a replica has refused a splice. While patches overlap, it would
+/// refuse the next ones too, and each would cost a second round trip.
+pub const SPLICE_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Total size of the writes that a shard keeps in case their splices are refused. Further ones are sent whole.
+pub const MAX_WITHHELD_WRITE_BYTES: usize = 16 * 1024 * 1024;
 
 /// Size in bytes at which a page ends. Sending it takes a few milliseconds on a slow network.
 pub const PAGE_BYTES: usize = 256 * 1024;

@@ -1,6 +1,8 @@
 //! The replica side of reads and writes. Serves a coordinator's requests to merge versions, read a key or
 //! list keys.
 
+use std::sync::Arc;
+
 use sloop_wire::timeouts::PEER_REQUEST_TIMEOUT;
 use sloop_wire::types::Key;
 
@@ -136,7 +138,7 @@ fn limit_wait(state: &ShardState, reply_to: ReplyTo) -> ReplyTo {
 /// Returns whether a request that is waiting for its key needs the values that `head` omits.
 pub(super) fn needs_values(state: &ShardState, requester: Requester, head: &VersionSet) -> bool {
     let Some(PendingResponse::Load(request)) = state.pending_responses.get(requester) else { return false };
-    matches!(&**request, ReplicaRequest::Merge(merge) if !merge.versions.replaces_values_of(head))
+    matches!(&**request, ReplicaRequest::Merge(merge) if merge.splice.is_some() || !merge.versions.replaces_values_of(head))
 }
 
 /// Serves a request whose key the store has loaded, and returns the key's versions afterwards.
@@ -150,10 +152,17 @@ pub(super) fn on_key_loaded(state: &mut ShardState, requester: Requester, newest
 
 fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, newest: KeyVersions) -> KeyVersions {
     match request {
-        ReplicaRequest::Merge(Merge { key, versions, hint_for, replaced, .. }) => {
+        ReplicaRequest::Merge(Merge { key, mut versions, hint_for, replaced, splice, .. }) => {
+            if let Some(splice) = &splice {
+                let Some(whole) = newest.as_deref().and_then(|base| splice.apply(base, &versions)) else {
+                    state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoBase));
+                    return newest;
+                };
+                versions = Arc::new(whole);
+            }
             state.offers.on_merge(&key, &versions);
             state.record_peer_replacements(&key, &versions, &replaced);
-            let (newest, lsn) = state.merge(&key, &versions, newest);
+            let (newest, lsn) = state.merge_spliced(&key, &versions, splice, newest);
             // An earlier request may have carried the same replacements, in a record that is not durable yet.
             let lsn = if replaced.is_empty() { lsn } else { state.keys.last_lsn() };
             if state.wal_failed {

@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use sloop_replication::causality::entries::EncodedEntries;
 use sloop_replication::causality::{
-    AcceptorRecord, Ballot, Floor, Operation, Register, Splice, Supersedes, VersionSet, Write,
+    AcceptorRecord, Ballot, Floor, Operation, PatchWrite, Register, Splice, Supersedes, VersionSet, Write,
+    WriteEnvironment,
 };
 use sloop_replication::ids::{LogId, Lsn};
 use sloop_replication::io::ingest::IngestBuilder;
 use sloop_replication::io::{Append, Mutation};
 use sloop_replication::merkle::{LeafIndex, MerkleTrees};
+use sloop_wire::message::{FieldChange, Patch};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{ActorId, CoreId, Dot, Key, OperationId, Value, WallTime};
 
@@ -88,11 +90,23 @@ pub fn register(counter: u64, value: &'static str) -> Arc<VersionSet> {
     Arc::new(Register::default().into_versions(counter, Value::new(value).ok(), WallTime(9), None))
 }
 
-/// Returns the mutation that replaces the register `base` with `next`, as a splice.
+/// Returns `base` after `actor` has set a field to a value of this many bytes.
+pub fn patched(base: &VersionSet, actor: u64, field: &str, bytes: usize) -> Arc<VersionSet> {
+    let patch = Patch::new(key("k"), vec![(field.into(), FieldChange::Set(Value::new(vec![1; bytes]).unwrap()))]);
+    let environment =
+        WriteEnvironment { expired_by: WallTime(9), gc_before: WallTime(0), closed_sums: Default::default() };
+    let write =
+        PatchWrite { patch: &patch, write: blind_write(None, WallTime(9)), later: Default::default(), environment };
+    let first = Dot { actor: ActorId(actor), counter: base.history().max_counter(ActorId(actor)) + 1 };
+    Arc::new(base.patch(first, write).unwrap().versions)
+}
+
+/// Returns the mutation that replaces `base` with `next`, as a splice.
 pub fn spliced(name: &str, base: &VersionSet, next: &Arc<VersionSet>) -> Mutation {
     let mut mutation = merge(name, Some(base), next.clone(), next.clone());
     if let Mutation::Merge { splice, .. } = &mut mutation {
-        *splice = Some(Arc::new(Splice::between(base, next, 1).unwrap()));
+        let between = if base.has_fields() { Splice::between_fields } else { Splice::between };
+        *splice = Some(Arc::new(between(base, next, 1).unwrap()));
     }
     mutation
 }

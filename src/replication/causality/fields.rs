@@ -36,6 +36,7 @@ pub struct PatchWrite<'a> {
 #[derive(Clone, Debug)]
 pub struct AppliedPatch {
     /// All versions of the key. There is no delta, because a replica that has missed a patch needs the whole set.
+    /// Any other gets a [splice](super::Splice).
     pub versions: VersionSet,
     /// The dot of the receipt.
     pub receipt: Dot,

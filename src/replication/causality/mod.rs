@@ -38,6 +38,8 @@ mod fields;
 mod restore;
 mod siblings;
 mod register;
+mod value_splice;
+mod field_splice;
 mod splice;
 mod context;
 #[cfg(any(test, feature = "test-util"))]

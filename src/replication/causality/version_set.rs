@@ -314,6 +314,11 @@ impl VersionSet {
         VersionSet { omitted_bytes: self.bytes() - head.bytes(), ..head }
     }
 
+    /// Returns whether any version is a part of the key's fields.
+    pub fn has_fields(&self) -> bool {
+        self.versions.iter().any(Version::is_of_fields)
+    }
+
     /// Returns whether any value is not empty, so that the [head](VersionSet::head) differs from the set.
     pub fn has_value_bytes(&self) -> bool {
         self.with_values().any(|(_, value)| !value.is_empty())

@@ -15,11 +15,12 @@ use sloop_wire::types::{Dot, DotList, Key, WallTime};
 use super::context::{Progress, RequestContext};
 use super::write_spec::WriteSpec;
 use crate::causality::{
-    AppliedPatch, Context, CreatedVersion, PatchWrite, Replaced, Replacement, Version, VersionSet, Write,
+    AppliedPatch, Context, CreatedVersion, PatchWrite, Replaced, Replacement, Splice, Version, VersionSet, Write,
     WriteEnvironment,
 };
-use crate::ids::Lsn;
+use crate::ids::{ClusterVersion, Lsn};
 use crate::io::Mutation;
+use crate::limits::FIELD_SPLICE_FACTOR;
 use crate::state::ShardState;
 
 /// A write that this node has appended to its WAL, or an earlier attempt that a retry has found there.
@@ -34,6 +35,8 @@ pub(super) struct LocalWrite {
     pub(super) versions: Arc<VersionSet>,
     /// The delta to replicate, which is all that an up-to-date replica needs.
     pub(super) delta: Arc<VersionSet>,
+    /// For a patch: builds `versions` from those before it.
+    pub(super) splice: Option<Arc<Splice>>,
     /// For a retry: the write that replaced its operation, if any.
     pub(super) replaced: Box<[Replacement]>,
 }
@@ -60,7 +63,7 @@ impl LocalWrite {
             (first, first, created, context)
         };
         state.actor.mark_dots_used(first, last);
-        Ok(LocalWrite::append(state, spec, before, dot, created, context))
+        Ok(LocalWrite::append(state, spec, before, dot, created, None, context))
     }
 
     /// Appends a new version to the WAL. `before` is what the key held when the version was created, and
@@ -72,6 +75,7 @@ impl LocalWrite {
         before: Option<&Arc<VersionSet>>,
         dot: Dot,
         created: CreatedVersion,
+        splice: Option<Arc<Splice>>,
         context: Bytes,
     ) -> LocalWrite {
         let key = &spec.key;
@@ -91,7 +95,8 @@ impl LocalWrite {
         let versions = Arc::new(versions);
         let delta = delta.map_or_else(|| Arc::clone(&versions), Arc::new);
         let mut mutation = Mutation::merge(key, before.map(Arc::as_ref), Arc::clone(&delta), Arc::clone(&versions));
-        if let Mutation::Merge { replaced, leaf_delta, .. } = &mut mutation {
+        if let Mutation::Merge { splice: logged, replaced, leaf_delta, .. } = &mut mutation {
+            logged.clone_from(&splice);
             state.record_change(key, before, &delta, leaf_delta.digest, state.keys.last_lsn().next());
             if !replaced.is_empty() {
                 state.retain_unrecorded(key, replaced, before.map(Arc::as_ref), &versions);
@@ -99,7 +104,7 @@ impl LocalWrite {
             }
         }
         let lsn = state.append_versions(key.clone(), Some(Arc::clone(&versions)), mutation);
-        LocalWrite { spec, result, lsn, versions, delta, replaced: Box::default() }
+        LocalWrite { spec, result, lsn, versions, delta, splice, replaced: Box::default() }
     }
 
     /// Applies a patch with the dots from `first`, and appends the result to the WAL.
@@ -128,8 +133,14 @@ impl LocalWrite {
         spec.replicas_read = replicas_read;
         // The client has not seen the other fields, so a write with this context must not replace them.
         let context = Context::for_patch([receipt]).encode(state.context_key, &spec.key);
+        let splice = match before {
+            Some(before) if state.view.version >= ClusterVersion::SIXTH => {
+                Splice::between_fields(before, &versions, FIELD_SPLICE_FACTOR * state.min_spliced_bytes).map(Arc::new)
+            }
+            _ => None,
+        };
         let created = CreatedVersion { versions, delta: None, superseded: DotList::default() };
-        let mut write = LocalWrite::append(state, spec, stored, receipt, created, context);
+        let mut write = LocalWrite::append(state, spec, stored, receipt, created, splice, context);
         write.result = WriteResult { expires_at, incomplete, ..write.result };
         Ok(write)
     }

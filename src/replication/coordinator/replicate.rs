@@ -129,7 +129,9 @@ impl Replication {
     /// Sends the write for `replica` to the node `to`, which is either that replica or a fallback.
     fn send(&mut self, cx: &mut RequestContext, replica: NodeId, to: NodeId, versions: Arc<VersionSet>) {
         self.on_sent(replica, to);
-        let merge = Merge { hint_for: (to != replica).then_some(replica), ..self.merge(versions) };
+        // A fallback is unlikely to have the base of a splice.
+        let (hint_for, splice) = if to == replica { (None, self.write.splice.clone()) } else { (Some(replica), None) };
+        let merge = Merge { hint_for, splice, ..self.merge(versions) };
         self.send_merge(cx, to, merge, self.purpose(cx, replica), false);
     }
 
@@ -169,6 +171,7 @@ impl Replication {
             hint_for: None,
             replaced: self.write.replaced.clone(),
             pass_to: Box::default(),
+            splice: None,
         }
     }
 

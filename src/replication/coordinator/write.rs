@@ -328,6 +328,7 @@ impl PendingWrite {
             lsn: if replaced.is_empty() { state.lsn_of(key) } else { state.keys.last_lsn() },
             versions: Arc::clone(newest),
             delta: Arc::clone(newest),
+            splice: None,
             replaced,
         }))
     }

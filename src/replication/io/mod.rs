@@ -230,7 +230,7 @@ pub enum Mutation {
         /// The versions that were merged in, which is what the WAL stores. This is the same `Arc` as `merged` if the
         /// merge result equals the incoming versions.
         incoming: Arc<VersionSet>,
-        /// Builds the value of an incoming register from the previous one. The WAL stores it in place of the value.
+        /// Builds `incoming` from the previous versions. The WAL stores it in place of what it builds.
         splice: Option<Arc<Splice>>,
         /// The operations that the merge replaced, for the store. The WAL omits them, since they follow from
         /// `incoming`.
@@ -437,7 +437,13 @@ impl Append {
         matches!(&self.mutation, Mutation::Merge { merged, incoming, .. } if !Arc::ptr_eq(merged, incoming))
     }
 
-    /// Returns the splice that the record stores in place of its value.
+    /// Returns whether the record leaves fields that it does not hold itself. A splice of those could not be replayed
+    /// without the LSM tree.
+    pub fn is_delta_of_fields(&self) -> bool {
+        self.needs_earlier_records() && self.versions().is_some_and(|merged| merged.has_fields())
+    }
+
+    /// Returns the splice that the record stores in place of its versions.
     #[inline]
     pub fn splice(&self) -> Option<&Splice> {
         match &self.mutation {

@@ -90,7 +90,7 @@ fn vote(state: &mut ShardState, reply_to: ReplyTo, request: Vote, mut newest: Ke
                     return newest;
                 }
             };
-            newest = state.merge_vote(&key, &register, splice, newest).0;
+            newest = state.merge_spliced(&key, &register, splice, newest).0;
             PeerResponse::Stored
         }
     };

@@ -560,7 +560,7 @@ impl ActiveKey {
         let register = Arc::new(register).with_voter(cx.state.view.me);
         let base = newest.as_deref();
         let splice = base.and_then(|base| Splice::between(base, &register, cx.state.min_spliced_bytes)).map(Arc::new);
-        let (newest, lsn) = cx.state.merge_vote(&self.key, &register, splice.clone(), newest);
+        let (newest, lsn) = cx.state.merge_spliced(&self.key, &register, splice.clone(), newest);
         self.request_votes(cx, ballot, VoteKind::Accept { register, splice, fits_reserve }, lsn);
         newest
     }

@@ -172,7 +172,7 @@ impl Vote {
         match &self.kind {
             VoteKind::Prepare { .. } => 0,
             VoteKind::Accept { register, splice, .. } => {
-                register.bytes().max(splice.as_ref().map_or(0, |splice| splice.value_bytes()))
+                register.bytes().max(splice.as_ref().map_or(0, |splice| splice.stripped_bytes()))
             }
         }
     }
@@ -377,6 +377,9 @@ pub struct Merge {
     pub replaced: Box<[Replacement]>,
     /// The other replicas in the receiver's region, to which it passes the merge on as their gateway.
     pub pass_to: Box<[NodeId]>,
+    /// Builds the versions of a patch from the receiver's, or else is refused with [`Rejection::NoBase`]. With it,
+    /// `versions` are sent [stripped](Splice::strip). It needs cluster version 6.
+    pub splice: Option<Arc<Splice>>,
 }
 
 /// A read of a key's durable versions.
@@ -408,7 +411,20 @@ impl Merge {
             hint_for,
             replaced: Box::default(),
             pass_to: Box::default(),
+            splice: None,
         }
+    }
+
+    /// Takes the splice out of a merge, and returns a merge that has it in place of the versions that it builds.
+    pub(crate) fn take_spliced(&mut self) -> Option<Merge> {
+        let splice = self.splice.take()?;
+        Some(Merge { versions: Arc::new(splice.strip(&self.versions)), splice: Some(splice), ..self.clone() })
+    }
+
+    /// Returns the size of the whole versions, even if they are stripped. A splice thus takes the same connection as its
+    /// base, and does not overtake it.
+    pub(crate) fn bytes(&self) -> usize {
+        self.versions.bytes() + self.splice.as_ref().map_or(0, |splice| splice.stripped_bytes())
     }
 }
 
@@ -572,7 +588,7 @@ impl PeerRequest {
     /// Returns whether the request is a write that a node admits even if its disk is full.
     pub fn may_shrink(&self) -> bool {
         match self {
-            PeerRequest::Merge(merge) => merge.versions.with_values().next().is_none(),
+            PeerRequest::Merge(merge) => merge.splice.is_none() && merge.versions.with_values().next().is_none(),
             PeerRequest::Forward(request) => request.may_shrink(),
             PeerRequest::Vote(Vote { kind: VoteKind::Accept { register, fits_reserve, .. }, .. }) => {
                 *fits_reserve || register.with_values().next().is_none()
@@ -658,7 +674,7 @@ pub enum Rejection {
     /// The peer cannot confirm a quorum read, which therefore needs other replicas or the proposer. In response to an
     /// accept, it means that the proposal is a [fork](VersionSet::is_fork_of) of the peer's register.
     Unconfirmed,
-    /// The peer lacks the register that a splice builds on, and needs the whole proposal.
+    /// The peer lacks the versions that a splice builds on, and needs the whole proposal or merge.
     NoBase,
     /// The peer got no response to the request that it was to relay, which may still be applied.
     NoRoute,
@@ -690,7 +706,7 @@ const OVERHEAD_BYTES: usize = 256;
 /// Estimates the size of a request in bytes, without encoding it.
 pub fn peer_request_bytes(request: &PeerRequest) -> usize {
     let payload_bytes = match request {
-        PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => merge.versions.bytes() + size_of_val(&*merge.replaced),
+        PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => merge.bytes() + size_of_val(&*merge.replaced),
         PeerRequest::Forward(request) => request_bytes(request),
         PeerRequest::Pull(pull) => 8 * (pull.known.len() + pull.skipped.len()),
         PeerRequest::List(list) => list.prefix.len() + list.range.start().len() + list.range.end().len(),

@@ -249,15 +249,15 @@ impl ShardState {
         self.merge_as(key, incoming, None, newest, false)
     }
 
-    /// Like [`ShardState::merge`], for a proposal. The WAL stores `splice`, which builds its value from `newest`.
-    pub(crate) fn merge_vote(
+    /// Like [`ShardState::merge`], but the WAL stores `splice`, which builds `incoming` from `newest`.
+    pub(crate) fn merge_spliced(
         &mut self,
         key: &Key,
-        proposal: &Arc<VersionSet>,
+        incoming: &Arc<VersionSet>,
         splice: Option<Arc<Splice>>,
         newest: KeyVersions,
     ) -> (KeyVersions, Lsn) {
-        self.merge_as(key, proposal, splice, newest, false)
+        self.merge_as(key, incoming, splice, newest, false)
     }
 
     /// Like [`ShardState::merge`], for versions that were pulled from another replica.
@@ -275,7 +275,7 @@ impl ShardState {
         &mut self,
         key: &Key,
         incoming: &Arc<VersionSet>,
-        splice: Option<Arc<Splice>>,
+        mut splice: Option<Arc<Splice>>,
         newest: KeyVersions,
         is_first_copy: bool,
     ) -> (KeyVersions, Lsn) {
@@ -296,6 +296,7 @@ impl ShardState {
         drop(outdated);
         if let Some(remaining) = remaining {
             incoming = Arc::new(remaining);
+            splice = None;
             merged = Self::join(newest.as_deref(), &incoming);
         }
         let is_known = newest.as_ref().is_some_and(|newest| newest.is_in_sync(&merged));

@@ -11,7 +11,8 @@
 //!
 //! Invariants: the engine never returns versions that a durable write has replaced, even if a fetch (a read from the
 //! LSM tree) races with that write, and it never recycles a WAL segment before all of its records are in the LSM tree.
-//! A splice is logged only between the same two flushes as its base, so that a corrupt LSM tree cannot destroy it.
+//! A splice is logged only between the same two flushes as its base, and never after a delta, so that a corrupt LSM tree
+//! cannot destroy it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,6 +62,9 @@ const MIN_SHRINK_BYTES: u64 = 1024 * 1024;
 /// Crash recovery builds the value of each splice again, which is about this many times faster per byte than replaying
 /// records.
 const KEPT_BYTES_PER_LOG_BYTE: u64 = 32;
+
+/// It also copies each further version of the key, which takes as long as replaying this many bytes.
+const LOG_BYTES_PER_KEPT_VERSION: u64 = 16;
 
 /// The limits of a shard's engine. The `memory` setting is divided among the first three.
 #[derive(Clone, Copy, Debug)]
@@ -173,6 +177,8 @@ pub struct Engine {
     unflushed_since: Option<Instant>,
     /// Whether the next flush should start as soon as possible, regardless of its size.
     is_flush_urgent: bool,
+    /// The dirty keys with fields whose latest record is a delta.
+    delta_keys: BTreeSet<Key>,
     frozen: Option<FrozenFlush>,
     cache_hits: u64,
     cache_misses: u64,
@@ -225,6 +231,7 @@ impl Engine {
             compaction_pressure: 0,
             unflushed_since: None,
             is_flush_urgent: false,
+            delta_keys: BTreeSet::new(),
             frozen: None,
             cache_hits: 0,
             cache_misses: 0,
@@ -315,7 +322,9 @@ impl Engine {
     /// Returns the next group commit, unless one is in flight. `new_salt` must return random bits. The caller writes
     /// the bytes durably, and then calls [`Engine::on_written`] or [`Engine::on_write_failed`].
     pub fn next_write(&mut self, new_salt: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
-        self.log.expand_splices(|key| !self.is_flush_urgent && self.memtable.is_dirty(key));
+        self.log.expand_splices(|key| {
+            !self.is_flush_urgent && self.memtable.is_dirty(key) && !self.delta_keys.contains(key)
+        });
         let write = self.log.next_write(new_salt)?;
         self.batch_records = write.records;
         self.batch_bytes = write.bytes.len();
@@ -332,8 +341,7 @@ impl Engine {
         for group in appends.chunks(MAX_PREFETCH) {
             self.memtable.prefetch(group.iter().map(|append| &append.key));
             for append in group {
-                self.log_bytes +=
-                    append.splice().map_or(0, |splice| splice.kept_bytes() as u64) / KEPT_BYTES_PER_LOG_BYTE;
+                self.track_splices(append);
                 self.apply(append);
             }
         }
@@ -554,6 +562,20 @@ impl Engine {
         }
     }
 
+    /// Counts the cost of replaying a durable splice, and notes whether one may follow this record.
+    fn track_splices(&mut self, append: &Append) {
+        let Some(versions) = append.versions() else { return };
+        if let Some(splice) = append.splice() {
+            self.log_bytes += splice.kept_bytes() as u64 / KEPT_BYTES_PER_LOG_BYTE
+                + LOG_BYTES_PER_KEPT_VERSION * (versions.as_slice().len() as u64 - 1);
+        }
+        if append.is_delta_of_fields() {
+            self.delta_keys.insert(append.key.clone());
+        } else {
+            self.delta_keys.remove(&append.key);
+        }
+    }
+
     /// Makes a durable record visible to readers.
     fn apply(&mut self, Append { lsn, key, mutation }: &Append) {
         let record = BlockId { log: self.config.log.id, lsn: *lsn };
@@ -634,6 +656,7 @@ impl Engine {
         self.unflushed_since = None;
         self.flushed_data_bytes = self.merkle_trees.total().bytes;
         self.is_flush_urgent = false;
+        self.delta_keys.clear();
         self.dead_keys.needs_flush = false;
         self.log_bytes_frozen = std::mem::take(&mut self.log_bytes);
         self.frozen = Some(FrozenFlush { flush: flush.clone(), state: FlushState::InFlight });

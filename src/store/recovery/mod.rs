@@ -138,9 +138,9 @@ where
                 self.memtable.update_values_entry(&key, leaf_delta, Some(&versions), self.min_large_set_bytes);
                 self.memtable.put(&key, Some(&Arc::new(versions)));
             }
-            Record::Spliced { key, register, splice, leaf_delta } => {
+            Record::Spliced { key, stripped, splice, leaf_delta } => {
                 let base = self.versions_of(&key)?;
-                let record = match base.as_ref().and_then(|base| splice.apply(base, &register)) {
+                let record = match base.as_ref().and_then(|base| splice.apply(base, &stripped)) {
                     Some(versions) => Record::Versions { key, versions, is_full_state: true, leaf_delta },
                     None => {
                         self.on_lost_base(log, &key)?;
@@ -242,8 +242,8 @@ mod tests {
 
     use super::*;
     use crate::fixtures::{
-        TestShard, acceptor, entries, entries_under, key, log_id, merge, recovery_config, register, ring, spliced,
-        versions_of,
+        TestShard, acceptor, entries, entries_under, key, log_id, merge, patched, recovery_config, register, ring,
+        spliced, versions_of,
     };
     use crate::keyspace::PartitionKey;
     use crate::memtable::flush::StoredVersions;
@@ -320,6 +320,16 @@ mod tests {
     fn splices_build_on_the_stored_value_and_on_each_other() {
         let mut shard = TestShard::new();
         let [stored, second, third] = [register(1, "abcd"), register(2, "abcde"), register(3, "xbcde")];
+        let records = [spliced("a", &stored, &second), spliced("a", &second, &third)].map(|it| shard.append("a", it));
+        assert_eq!(recover_key(&records.each_ref(), Some(&stored)), Ok((Some(third), 1)));
+    }
+
+    #[test]
+    fn splices_of_patches_keep_the_other_fields() {
+        let mut shard = TestShard::new();
+        let stored = patched(&VersionSet::default(), 2, "large", 1_000);
+        let second = patched(&stored, 1, "small", 1);
+        let third = patched(&second, 3, "small", 2);
         let records = [spliced("a", &stored, &second), spliced("a", &second, &third)].map(|it| shard.append("a", it));
         assert_eq!(recover_key(&records.each_ref(), Some(&stored)), Ok((Some(third), 1)));
     }

@@ -12,7 +12,7 @@
 //! No byte of a segment is written twice until the segment is recycled, which happens only after all of its records
 //! have been flushed to the LSM tree. Only spare segments are ever deleted.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use sloop_replication::causality::Replacement;
@@ -161,14 +161,18 @@ impl Wal {
         }
     }
 
-    /// Makes the next write store the whole value of each queued splice, unless `may_splice` accepts its key.
+    /// Makes the next write store the whole versions of each queued splice, unless `may_splice` accepts its key and no
+    /// delta of that key is queued before it.
     pub(crate) fn expand_splices(&mut self, may_splice: impl Fn(&Key) -> bool) {
         if self.in_flight.is_some() {
             return;
         }
-        for Append { key, mutation, .. } in &mut self.queue {
-            if let Mutation::Merge { splice, .. } = mutation
-                && splice.take_if(|_| !may_splice(key)).is_some()
+        let mut after_delta = BTreeSet::new();
+        for append in &mut self.queue {
+            if append.is_delta_of_fields() {
+                after_delta.insert(append.key.clone());
+            } else if let Append { key, mutation: Mutation::Merge { splice, .. }, .. } = append
+                && splice.take_if(|_| after_delta.contains(key) || !may_splice(key)).is_some()
             {
                 self.needed_segment_bytes = None;
             }

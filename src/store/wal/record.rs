@@ -16,6 +16,7 @@
 //! kind 8, ingest:       key length u16, first key, entries               adds keys of one partition that were absent
 //! kind 9, acceptor:     partition u16, acceptor record                   replaces the partition's promise and floor
 //! kind 10, splice:      as kind 2 with an empty value, splice            replaces a register, and edits its value
+//! kind 11, fields:      as kind 2 with the new versions only, splice     replaces the key's versions, and keeps some
 //!
 //! leaf delta:           digest u64, contents u4, length u4, bytes,       the change to the partition's Merkle tree
 //!                       [queued at varint]                               and to its garbage collection queues
@@ -65,6 +66,7 @@ const REPLACED: u8 = 7;
 const INGEST: u8 = 8;
 const ACCEPTOR: u8 = 9;
 const SPLICE: u8 = 10;
+const FIELD_SPLICE: u8 = 11;
 
 /// The flag in a record's kind that keeps it out of the change log.
 const TRANSFER: u8 = 128;
@@ -83,13 +85,13 @@ pub enum Record {
         /// The change to the partition's Merkle tree.
         leaf_delta: LeafDelta,
     },
-    /// A new register, whose value builds on that of the previous one.
+    /// The new versions of a key, which build on the previous ones.
     Spliced {
         /// The key.
         key: Key,
-        /// The register, with an empty value.
-        register: VersionSet,
-        /// Builds the value.
+        /// The versions without what the splice builds.
+        stripped: VersionSet,
+        /// Builds the rest.
         splice: Splice,
         /// The change to the partition's Merkle tree.
         leaf_delta: LeafDelta,
@@ -223,7 +225,7 @@ impl RawRecord {
     /// Returns the size of the record together with the bytes that it takes from a previous value. Those count only if
     /// its key is new to `spliced`, because each value of a key replaces the last in memory.
     pub fn expanded_bytes(&self, spliced: &mut BTreeSet<Key>) -> usize {
-        if self.kind & !TRANSFER == SPLICE
+        if matches!(self.kind & !TRANSFER, SPLICE | FIELD_SPLICE)
             && let Ok(Record::Spliced { key, splice, .. }) = self.decode()
             && spliced.insert(key)
         {
@@ -262,9 +264,10 @@ impl RawRecord {
         let key = Key::new(reader.bytes16("key", MAX_KEY_BYTES)?)?;
         let record = match self.kind & !TRANSFER {
             kind @ (FULL_STATE | DELTA) => get_versions_record(&mut reader, key, kind == FULL_STATE)?,
-            SPLICE => {
-                let (leaf_delta, register) = (get_leaf_delta(&mut reader)?, encoding::get_versions(&mut reader)?);
-                Record::Spliced { key, register, splice: Splice::get(&mut reader)?, leaf_delta }
+            kind @ (SPLICE | FIELD_SPLICE) => {
+                let (leaf_delta, stripped) = (get_leaf_delta(&mut reader)?, encoding::get_versions(&mut reader)?);
+                let splice = if kind == SPLICE { Splice::get(&mut reader)? } else { Splice::get_fields(&mut reader)? };
+                Record::Spliced { key, stripped, splice, leaf_delta }
             }
             HINT => {
                 let target = NodeId(reader.u64("target")?);
@@ -362,7 +365,7 @@ pub fn put_append(out: &mut Vec<u8>, salt: SegmentSalt, append: &Append) {
         match &append.mutation {
             Mutation::Merge { incoming, splice: Some(splice), leaf_delta, .. } => {
                 put_leaf_delta(out, *leaf_delta);
-                encoding::put_versions(out, &incoming.with_empty_values());
+                encoding::put_versions(out, &splice.strip(incoming));
                 splice.put(out);
             }
             Mutation::Merge { incoming, leaf_delta, .. } => {
@@ -383,7 +386,8 @@ pub fn put_append(out: &mut Vec<u8>, salt: SegmentSalt, append: &Append) {
 }
 
 fn kind(append: &Append) -> u8 {
-    match append.mutation {
+    match &append.mutation {
+        Mutation::Merge { splice: Some(splice), .. } if splice.is_of_fields() => FIELD_SPLICE,
         Mutation::Merge { splice: Some(_), .. } => SPLICE,
         Mutation::Merge { .. } if append.needs_earlier_records() => DELTA,
         Mutation::Merge { .. } => FULL_STATE,

@@ -202,6 +202,7 @@ points! {
         HintDelivered "hint delivered",
         OperationsLearned "operations learned from a hint",
         Spliced "register logged as a splice",
+        PatchSpliced "patch logged as a splice",
         Ingested "keys ingested in bulk",
         KeyPurged "key purged",
         HeadRead "large key read without its values",
@@ -388,6 +389,7 @@ impl Coverage {
             Mutation::Ingest(_) => CoveragePoint::Ingested,
             Mutation::Remove { .. } => CoveragePoint::KeyPurged,
             Mutation::Replaced(_) => CoveragePoint::OperationsLearned,
+            Mutation::Merge { splice: Some(splice), .. } if splice.is_of_fields() => CoveragePoint::PatchSpliced,
             Mutation::Merge { splice: Some(_), .. } => CoveragePoint::Spliced,
             Mutation::Merge { .. } | Mutation::Acceptor(..) => return,
         };

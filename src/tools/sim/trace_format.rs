@@ -151,7 +151,8 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
             let hint = merge.hint_for.map_or(String::new(), |node| format!(" with a hint for {node}"));
             let others =
                 if merge.pass_to.is_empty() { String::new() } else { format!(", also for {}", nodes(&merge.pass_to)) };
-            format!("merge {} {}{hint}{others}", merge.key, versions(&merge.versions))
+            let verb = if merge.splice.is_some() { "splice" } else { "merge" };
+            format!("{verb} {} {}{hint}{others}", merge.key, versions(&merge.versions))
         }
         PeerRequest::Offer(offer) => format!("offer {} {}", offer.key, versions(&offer.versions)),
         PeerRequest::Vote(vote) => match vote.register() {

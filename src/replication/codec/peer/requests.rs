@@ -16,7 +16,7 @@ use super::{MAX_PEER_FRAME_BYTES, get_nodes, put_nodes};
 use crate::causality::encoding::{
     get_history, get_replacements, get_versions, put_history, put_replacements, put_versions,
 };
-use crate::causality::{CausalHistory, OperationHash};
+use crate::causality::{CausalHistory, OperationHash, Splice};
 use crate::codec::changes::{get_gather, get_log_query, put_gather, put_log_query};
 use crate::codec::sets::put_partitions;
 use crate::io::{LoadMode, SenderState};
@@ -55,6 +55,7 @@ const IS_SECOND_HOP: u8 = 8;
 const IS_HINT: u8 = 1;
 const HAS_REPLACED: u8 = 2;
 const HAS_PASS_TO: u8 = 8;
+const HAS_SPLICE: u8 = 16;
 
 /// A request that another node has sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -286,12 +287,13 @@ fn get_before_write(from: &mut Reader) -> Result<Box<BeforeWrite>> {
     }))
 }
 
-fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, pass_to }: &Merge) {
+fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, pass_to, splice }: &Merge) {
     put_key(out, key);
     out.put_u8(
         flag(hint_for.is_some(), IS_HINT)
             | flag(!replaced.is_empty(), HAS_REPLACED)
-            | flag(!pass_to.is_empty(), HAS_PASS_TO),
+            | flag(!pass_to.is_empty(), HAS_PASS_TO)
+            | flag(splice.is_some(), HAS_SPLICE),
     );
     if let Some(node) = hint_for {
         out.put_u64_le(node.0);
@@ -303,14 +305,18 @@ fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, pass
         put_nodes(out, pass_to);
     }
     put_versions(out, versions);
+    if let Some(splice) = splice {
+        splice.put(out);
+    }
 }
 
 fn get_merge(from: &mut Reader) -> Result<Merge> {
     let key = from.key()?;
-    let flags = from.flags("merge flags", IS_HINT | HAS_REPLACED | HAS_PASS_TO)?;
+    let flags = from.flags("merge flags", IS_HINT | HAS_REPLACED | HAS_PASS_TO | HAS_SPLICE)?;
     let hint_for = if flags & IS_HINT == 0 { None } else { Some(NodeId(from.u64("node")?)) };
     let replaced = if flags & HAS_REPLACED == 0 { Box::default() } else { get_replacements(from)?.into() };
     let pass_to = if flags & HAS_PASS_TO == 0 { Box::default() } else { get_nodes(from)?.into() };
     let versions = Arc::new(get_versions(from)?);
-    Ok(Merge { key, versions, hint_for, replaced, pass_to })
+    let splice = if flags & HAS_SPLICE == 0 { None } else { Some(Arc::new(Splice::get_fields(from)?)) };
+    Ok(Merge { key, versions, hint_for, replaced, pass_to, splice })
 }

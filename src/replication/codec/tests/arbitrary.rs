@@ -679,6 +679,7 @@ fn peer_request() -> BoxedStrategy<PeerRequest> {
         hint_for,
         replaced,
         pass_to: pass_to.into(),
+        splice: None,
     });
     prop_oneof![
         repair_request(),

@@ -19,8 +19,8 @@ use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
 
 use super::*;
 use crate::causality::{
-    Ballot, CausalHistory, DotRange, Operation, OperationHash, OperationResult, Register, ReplacedRetry, Replacement,
-    Supersedes, Verdict, Version, VersionExtras, VersionSet, Write, WriteEnvironment,
+    Ballot, CausalHistory, DotRange, Operation, OperationHash, OperationResult, PatchWrite, Register, ReplacedRetry,
+    Replacement, Supersedes, Verdict, Version, VersionExtras, VersionSet, Write, WriteEnvironment,
 };
 use crate::changes::{LogBlock, LogPage, LogPosition, LogQuery, SegmentName};
 use crate::codec::peer::{
@@ -574,6 +574,17 @@ fn forward_pipeline() -> PeerRequest {
     PeerRequest::Forward(Box::new(Request::Group(Group::pipeline(key("=k"), requests))))
 }
 
+fn spliced_merge() -> PeerRequest {
+    let set = |base: &VersionSet, first, name: &str, bytes| {
+        let patch = Patch::new(key("k"), vec![(name.into(), FieldChange::Set(Value::new(vec![1; bytes]).unwrap()))]);
+        base.patch(first, PatchWrite::for_test(&patch, Write::for_test(None, Supersedes::All))).unwrap().versions
+    };
+    let base = set(&VersionSet::default(), dot(0xa, 1), "large", 1_000);
+    let next = Arc::new(set(&base, dot(0xb, 1), "small", 1));
+    let splice = crate::causality::Splice::between_fields(&base, &next, 1).map(Arc::new);
+    PeerRequest::Merge(Merge { splice, ..Merge::new(&key("k"), &next, None) }.take_spliced().unwrap())
+}
+
 fn peer_requests() -> Vec<Sample> {
     let merge = |hint_for, replaced: &[Replacement]| {
         let merge = Merge::new(&key("cart:17"), &Arc::new(two_versions()), hint_for);
@@ -625,6 +636,7 @@ fn peer_requests() -> Vec<Sample> {
         ("merge-hint", merge(Some(NodeId(0xd)), &[])),
         ("merge-replaced", merge(None, &[replacement()])),
         ("merge-passed-on", PeerRequest::Merge(passed_on)),
+        ("merge-spliced", spliced_merge()),
         ("offer", PeerRequest::Offer(Merge::new(&key("cart:17"), &Arc::new(two_versions().with_empty_values()), None))),
         ("sending", PeerRequest::Sending(key("cart:17"))),
         ("prepare", vote(VoteKind::Prepare { known: Some(0x1234) })),

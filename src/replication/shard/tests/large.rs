@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 
+use sloop_wire::message::{FieldChange, Patch};
+
 use super::*;
 use crate::ids::{PeerRequestId, TicketId};
 use crate::peer::RpcError;
@@ -13,6 +15,8 @@ struct Cluster {
     stored: [KeyVersions; 3],
     /// Bytes of values that the stores have returned.
     value_bytes_read: usize,
+    /// Bytes of versions that each merge has carried.
+    merge_bytes: Vec<usize>,
     /// The index of a replica that receives no requests.
     unreachable: Option<usize>,
     /// The senders of the RPCs so far, by ticket.
@@ -22,13 +26,25 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Cluster {
-        let views = View::three_nodes(ReplicationConfig { n: 3, r: 3, w: 2 });
+        Cluster::at(ClusterVersion::LATEST)
+    }
+
+    fn at(version: ClusterVersion) -> Cluster {
+        let views = View::three_nodes(ReplicationConfig { n: 3, r: 3, w: 2 }).map(|view| View { version, ..view });
         let shard = |(view, actor)| {
             Shard::new(Instant(0), ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(actor), view))
         };
         let shards = views.into_iter().zip(1..).map(shard).collect();
         let stored = Default::default();
-        Cluster { shards, stored, value_bytes_read: 0, unreachable: None, senders: Vec::new(), requests: 0 }
+        Cluster {
+            shards,
+            stored,
+            value_bytes_read: 0,
+            merge_bytes: Vec::new(),
+            unreachable: None,
+            senders: Vec::new(),
+            requests: 0,
+        }
     }
 
     /// Sends a request to the first node, and runs the cluster until it is idle.
@@ -75,6 +91,9 @@ impl Cluster {
                 if self.unreachable == Some(to) {
                     return Some((node, Input::PeerResponse { request: id, response: Err(RpcError::NotAccepted) }));
                 }
+                if let PeerRequest::Merge(merge) = &request {
+                    self.merge_bytes.push(merge.versions.bytes());
+                }
                 let ticket = TicketId(self.senders.len() as u64);
                 self.senders.push((node, id));
                 let arrival = Arrival::fresh(Instant(0), deadline.since(Instant(0)));
@@ -94,6 +113,13 @@ impl Cluster {
             Ok(Reply::Write(result)) => result.context,
             other => panic!("not written: {other:?}"),
         }
+    }
+
+    /// Sets a field, and returns for each merge that this takes whether it is larger than a small field.
+    fn set_field(&mut self, name: &str, value: &str) -> Vec<bool> {
+        let change = FieldChange::Set(Value::new(value.to_owned()).unwrap());
+        self.write(Request::Patch(Patch::new(key("k"), vec![(name.into(), change)])));
+        self.merge_bytes.drain(..).map(|bytes| bytes > 300).collect()
     }
 
     #[track_caller]
@@ -186,4 +212,25 @@ fn rejected_write_that_rewrites_the_register_keeps_its_value() {
     assert!(matches!(harness.outcome(id), Err(ServerError::PreconditionFailed { .. })));
     assert!(harness.durable[&key("=k")].rank() > before, "the register records the rejection");
     assert_eq!(harness.values("=k"), ["first"]);
+}
+
+#[test]
+fn patch_is_sent_whole_only_after_a_replica_has_lacked_its_base() {
+    let (mut cluster, large) = (Cluster::new(), "v".repeat(10_000));
+    cluster.set_field("large", &large);
+    let behind = cluster.stored[2].clone();
+    assert_eq!(cluster.set_field("a", "1"), [false, false]);
+    cluster.assert_all_store(&[&large, "1"]);
+
+    cluster.stored[2] = behind;
+    assert_eq!(cluster.set_field("b", "2"), [false, false, true]);
+    cluster.assert_all_store(&[&large, "1", "2"]);
+    assert_eq!(cluster.set_field("b", "3"), [true, true]);
+}
+
+#[test]
+fn patch_is_sent_whole_before_cluster_version_6() {
+    let mut cluster = Cluster::at(ClusterVersion::PREVIOUS);
+    cluster.set_field("large", &"v".repeat(10_000));
+    assert_eq!(cluster.set_field("a", "1"), [true, true]);
 }

@@ -194,11 +194,16 @@ impl ShardState {
         // A merge that is relayed has been offered by its sender.
         let is_offered = (traffic != Traffic::Request && options.sender.is_none()) || options.is_repeat;
         let offer = match &mut request {
+            // A merge that is passed on has been stripped by its sender.
+            PeerRequest::Merge(merge) if merge.splice.is_some() && options.sender.is_none() => {
+                let spliced = merge.take_spliced().filter(|it| self.offers.may_splice(&it.key, sent_at));
+                spliced.map(|spliced| (PeerRequest::Merge(spliced), traffic))
+            }
             PeerRequest::Merge(merge) if is_offered && merge.versions.is_large() => {
                 Some((Offers::of_merge(merge), Traffic::Check))
             }
             PeerRequest::Vote(vote) => {
-                let spliced = vote.take_spliced().filter(|_| self.offers.has_room_for_accept());
+                let spliced = vote.take_spliced().filter(|_| self.offers.has_room_for_write());
                 spliced.map(|spliced| (PeerRequest::Vote(spliced), traffic))
             }
             _ => None,
@@ -288,6 +293,9 @@ impl ShardState {
         }
         if let Some(offered) = self.offers.on_response(id).filter(|offered| offered.is_needed_after(response)) {
             let Offered { request: whole, sender, traffic, timeout } = offered;
+            if let (PeerRequest::Merge(merge), Ok(PeerResponse::Rejected(Rejection::NoBase))) = (&whole, response) {
+                self.offers.on_splice_refused(&merge.key, self.now.instant);
+            }
             // The RPC keeps its id, by which garbage collection may be waiting for it.
             self.transmit((request.partition, request.to, first_hop), id, sender, whole, traffic, timeout);
             self.rpcs.pending.insert(id, request);

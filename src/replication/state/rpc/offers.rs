@@ -11,7 +11,8 @@
 //! - A repair session does not pull the keys that its shard expects, nor the large ones that were written too recently
 //!   for its scan to have found them.
 //!
-//! An accept is offered in a similar way: its splice goes first, and the whole value only if the acceptor refuses that.
+//! An accept or a patch is offered in a similar way: its splice goes first, and the whole versions only if the receiver
+//! refuses that.
 //!
 //! None of this is needed for safety. If an announcement is lost, the value merely arrives twice.
 
@@ -25,7 +26,8 @@ use crate::causality::VersionSet;
 use crate::ids::{Lsn, PeerRequestId};
 use crate::io::SenderState;
 use crate::limits::{
-    ANNOUNCEMENT_INTERVAL, EXPECTATION_TIMEOUT, MAX_EXPECTED_KEYS, MAX_WITHHELD_ACCEPT_BYTES, RECENT_LARGE_WRITES,
+    ANNOUNCEMENT_INTERVAL, EXPECTATION_TIMEOUT, MAX_EXPECTED_KEYS, MAX_WITHHELD_WRITE_BYTES, RECENT_LARGE_WRITES,
+    SPLICE_BACKOFF,
 };
 use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult, Rejection, Traffic};
 
@@ -33,8 +35,10 @@ use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult, Rejection, Traff
 #[derive(Debug, Default)]
 pub(crate) struct Offers {
     offered: BTreeMap<PeerRequestId, Offered>,
-    /// The total size of the accepts in `offered`.
-    accept_bytes: usize,
+    /// The total size of the clients' writes in `offered`.
+    write_bytes: usize,
+    /// The keys whose patches are sent whole, and until when.
+    unspliced: BTreeMap<Key, Instant>,
     sending: BTreeMap<PeerRequestId, Sending>,
     /// The keys that this shard expects, and until when.
     expected: BTreeMap<Key, Instant>,
@@ -63,8 +67,12 @@ impl Offered {
         }
     }
 
-    fn accept_bytes(&self) -> usize {
-        if let PeerRequest::Vote(vote) = &self.request { vote.bytes() } else { 0 }
+    fn write_bytes(&self) -> usize {
+        match &self.request {
+            PeerRequest::Vote(vote) => vote.bytes(),
+            PeerRequest::Merge(merge) if self.traffic == Traffic::Request => merge.bytes(),
+            _ => 0,
+        }
     }
 }
 
@@ -82,14 +90,26 @@ impl Offers {
         PeerRequest::Offer(Merge { versions: Arc::new(merge.versions.with_empty_values()), ..merge.clone() })
     }
 
-    /// Whether another accept may be withheld. The send buffers do not limit these, since they only hold the splices.
-    pub(crate) fn has_room_for_accept(&self) -> bool {
-        self.accept_bytes < MAX_WITHHELD_ACCEPT_BYTES
+    /// Whether another write may be withheld. The send buffers do not limit these, since they only hold the splices.
+    pub(crate) fn has_room_for_write(&self) -> bool {
+        self.write_bytes < MAX_WITHHELD_WRITE_BYTES
+    }
+
+    /// Whether a patch of this key is worth offering as a splice.
+    pub(crate) fn may_splice(&self, key: &Key, now: Instant) -> bool {
+        self.has_room_for_write() && self.unspliced.get(key).is_none_or(|until| *until <= now)
+    }
+
+    /// Records that a replica has refused the splice of a patch.
+    pub(crate) fn on_splice_refused(&mut self, key: &Key, now: Instant) {
+        if self.unspliced.len() < MAX_EXPECTED_KEYS {
+            self.unspliced.insert(key.clone(), now + SPLICE_BACKOFF);
+        }
     }
 
     /// Keeps a request until the response to its offer.
     pub(crate) fn withhold(&mut self, id: PeerRequestId, offered: Offered) {
-        self.accept_bytes += offered.accept_bytes();
+        self.write_bytes += offered.write_bytes();
         self.offered.insert(id, offered);
     }
 
@@ -101,12 +121,13 @@ impl Offers {
     /// Records that an RPC has completed, and returns the withheld request if it was an offer.
     pub(crate) fn on_response(&mut self, id: PeerRequestId) -> Option<Offered> {
         self.sending.remove(&id);
-        self.offered.remove(&id).inspect(|offered| self.accept_bytes -= offered.accept_bytes())
+        self.offered.remove(&id).inspect(|offered| self.write_bytes -= offered.write_bytes())
     }
 
     /// Returns the receivers and keys of the announcements that are due, and drops the expired expectations.
     pub(crate) fn on_tick(&mut self, now: Instant) -> Vec<(Vec<NodeId>, Key)> {
         self.expected.retain(|_, until| now < *until);
+        self.unspliced.retain(|_, until| now < *until);
         let mut due = Vec::new();
         for sending in self.sending.values_mut().filter(|sending| now >= sending.announce_at) {
             sending.announce_at = now + ANNOUNCEMENT_INTERVAL;

@@ -1,5 +1,5 @@
 use super::*;
-use crate::fixtures::{register, spliced};
+use crate::fixtures::{patched, register, spliced};
 
 /// The writes of one key, each of which but the first is a splice.
 struct Writer {
@@ -61,4 +61,29 @@ fn splice_counts_a_fraction_of_its_value_towards_a_flush() {
     let before = engine.stats().log_bytes;
     write(&mut engine, shard.append("=k", spliced("=k", &register(1, text), &register(2, text))));
     assert_eq!(engine.stats().log_bytes - before, engine.stats().batch_bytes as u64 + 256);
+}
+
+#[test]
+fn patch_after_a_delta_is_logged_whole() {
+    for is_same_write in [false, true] {
+        let (mut engine, mut shard) = setup();
+        let first = patched(&VersionSet::default(), 1, "large", 1_000);
+        let concurrent = patched(&VersionSet::default(), 2, "other", 1);
+        let joined = Arc::new(first.join(&concurrent));
+        let second = patched(&joined, 1, "small", 1);
+        let third = patched(&second, 1, "small", 2);
+        write(&mut engine, shard.append("k", merge("k", None, first.clone(), first.clone())));
+        let delta = shard.append("k", merge("k", Some(&first), concurrent, joined.clone()));
+        if is_same_write {
+            engine.append(delta);
+        } else {
+            write(&mut engine, delta);
+        }
+        for (base, next, is_spliced) in [(&joined, &second, false), (&second, &third, true)] {
+            engine.append(shard.append("k", spliced("k", base, next)));
+            let write = engine.next_write(|| SegmentSalt(7)).unwrap();
+            assert_eq!(engine.writing().1.last().unwrap().splice().is_some(), is_spliced);
+            engine.on_written(write);
+        }
+    }
 }

@@ -79,7 +79,7 @@ impl NameIndex {
         if self.has_failed || self.covers(partition) { None } else { self.rest.clone() }
     }
 
-    /// Adds a segment from the keys and value sizes that follow [`NameIndex::next_start`], and returns its cost in bytes.
+    /// Adds a segment from the keys and value sizes that follow [`NameIndex::next_start`], and returns its cost.
     /// An entry is `None` if it is unreadable, which the scans of its partition will report.
     pub(super) fn extend(
         &mut self,

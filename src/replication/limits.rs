@@ -170,11 +170,11 @@ pub const MIN_LARGE_SET_BYTES: usize = 32 * 1024;
 /// ones are not worth the second round trip to a replica that is behind, or the read during crash recovery.
 pub const MIN_SPLICED_BYTES: usize = 1024;
 
-/// How many times more a patch must keep. An ordinary key has several coordinators, so its splices are refused more often.
+/// How many times more a patch must keep. An ordinary key has several coordinators, so more splices are refused.
 pub const FIELD_SPLICE_FACTOR: usize = 8;
 
-/// For how long the patches of a key are sent whole after a replica has refused a splice. While patches overlap, it would
-/// refuse the next ones too, and each would cost a second round trip.
+/// For how long the patches of a key are sent whole after a replica has refused a splice. While patches overlap, it
+/// would refuse the next ones too, and each would cost a second round trip.
 pub const SPLICE_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Total size of the writes that a shard keeps in case their splices are refused. Further ones are sent whole.

@@ -138,7 +138,8 @@ fn limit_wait(state: &ShardState, reply_to: ReplyTo) -> ReplyTo {
 /// Returns whether a request that is waiting for its key needs the values that `head` omits.
 pub(super) fn needs_values(state: &ShardState, requester: Requester, head: &VersionSet) -> bool {
     let Some(PendingResponse::Load(request)) = state.pending_responses.get(requester) else { return false };
-    matches!(&**request, ReplicaRequest::Merge(merge) if merge.splice.is_some() || !merge.versions.replaces_values_of(head))
+    let ReplicaRequest::Merge(merge) = &**request else { return false };
+    merge.splice.is_some() || !merge.versions.replaces_values_of(head)
 }
 
 /// Serves a request whose key the store has loaded, and returns the key's versions afterwards.

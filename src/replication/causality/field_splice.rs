@@ -23,7 +23,7 @@ const MAX_NUMBER: usize = u32::MAX as usize;
 pub(super) struct FieldSplice {
     checksum: u64,
     kept_bytes: usize,
-    /// The indexes of the new versions in the result. They are adjacent, because they have the newest dots of one actor.
+    /// The indexes of the new versions in the result. They are adjacent, as the newest dots of one actor.
     added: Range<usize>,
     /// The indexes of the base's versions that the result lacks, ascending.
     removed: Vec<usize>,
@@ -89,7 +89,7 @@ impl FieldSplice {
     }
 }
 
-/// Hashes a version set. Its digest alone would miss the values that a head omits, or that have expired and are dropped.
+/// Hashes a version set. Its digest alone would miss the values that a head omits, or that were dropped on expiry.
 fn checksum(versions: &VersionSet) -> u64 {
     let values = versions.with_values().count();
     Digest::new().add([versions.digest(), versions.versions.bytes() as u64, values as u64]).finish()

@@ -421,8 +421,8 @@ impl Merge {
         Some(Merge { versions: Arc::new(splice.strip(&self.versions)), splice: Some(splice), ..self.clone() })
     }
 
-    /// Returns the size of the whole versions, even if they are stripped. A splice thus takes the same connection as its
-    /// base, and does not overtake it.
+    /// Returns the size of the whole versions, even if they are stripped. A splice thus takes the same connection as
+    /// its base, and does not overtake it.
     pub(crate) fn bytes(&self) -> usize {
         self.versions.bytes() + self.splice.as_ref().map_or(0, |splice| splice.stripped_bytes())
     }

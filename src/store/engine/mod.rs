@@ -11,8 +11,8 @@
 //!
 //! Invariants: the engine never returns versions that a durable write has replaced, even if a fetch (a read from the
 //! LSM tree) races with that write, and it never recycles a WAL segment before all of its records are in the LSM tree.
-//! A splice is logged only between the same two flushes as its base, and never after a delta, so that a corrupt LSM tree
-//! cannot destroy it.
+//! A splice is logged only between the same two flushes as its base, and never after a delta, so that a corrupt LSM
+//! tree cannot destroy it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -80,6 +80,7 @@ impl Tree {
         let _update = filters.update.lock().unwrap_or_else(PoisonError::into_inner);
         let previous = filters.get();
         let next = TableFilters::read(&self.data, previous.as_deref(), self.lsm.filters.tree_budget);
+        next.trim_name_indexes(self.lsm.filters.tree_budget);
         *filters.current.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(next));
     }
 }

@@ -198,6 +198,18 @@ impl TableFilters {
         Some(StandardBloomFilterReader::new(contents).ok()?.contains_hash(hash))
     }
 
+    /// Drops the name indexes that do not fit into what the filters leave of `budget`.
+    pub(super) fn trim_name_indexes(&self, budget: u64) {
+        let mut room = budget.saturating_sub(self.bytes().0);
+        for table in self.runs.iter().flatten() {
+            let mut index = table.name_index();
+            match room.checked_sub(index.bytes() as u64) {
+                Some(rest) => room = rest,
+                None => *index = NameIndex::new(),
+            }
+        }
+    }
+
     /// Returns the size of all filters, and that of the pinned ones, in bytes.
     pub(super) fn bytes(&self) -> (u64, u64) {
         let tables = || self.runs.iter().flatten();

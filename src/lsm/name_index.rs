@@ -32,8 +32,6 @@ pub(super) struct NameIndex {
     segments: Vec<Segment>,
     /// The LSM key at which the rest of the table starts, or `None` if the index is complete.
     rest: Option<Vec<u8>>,
-    /// Whether the next segment could not be read. It is not retried.
-    has_failed: bool,
     bytes: usize,
 }
 
@@ -53,7 +51,7 @@ struct Names {
 
 impl NameIndex {
     pub(super) fn new() -> NameIndex {
-        NameIndex { segments: Vec::new(), rest: Some(keyspace::DATA_PREFIX.to_vec()), has_failed: false, bytes: 0 }
+        NameIndex { segments: Vec::new(), rest: Some(keyspace::DATA_PREFIX.to_vec()), bytes: 0 }
     }
 
     /// Returns the memory usage, in bytes.
@@ -76,11 +74,12 @@ impl NameIndex {
 
     /// Returns the LSM key at which the next segment starts, if a partition needs one.
     pub(super) fn next_start(&self, partition: Partition) -> Option<Vec<u8>> {
-        if self.has_failed || self.covers(partition) { None } else { self.rest.clone() }
+        if self.covers(partition) { None } else { self.rest.clone() }
     }
 
     /// Adds a segment from the keys and value sizes that follow [`NameIndex::next_start`], and returns its cost.
-    /// An entry is `None` if it is unreadable, which the scans of its partition will report.
+    /// An entry is `None` if it is unreadable, which the scans of its partition will report. Nothing is added
+    /// then, at the full cost, so that the next attempt waits.
     pub(super) fn extend(
         &mut self,
         entries: impl Iterator<Item = Option<(impl AsRef<[u8]>, usize)>>,
@@ -93,8 +92,7 @@ impl NameIndex {
         for entry in entries {
             let decoded = entry.as_ref().map(|(key, _)| PartitionKey::from_data_key(key.as_ref()));
             let (Some((lsm_key, value_bytes)), Some(Ok(key))) = (&entry, decoded) else {
-                self.has_failed = true;
-                return cost;
+                return max_cost;
             };
             names.push(key.key.as_bytes());
             places.push((key.partition, u32::from(key.leaf.0)));
@@ -240,8 +238,9 @@ mod tests {
         let first = stored_keys()[0].data_key();
         for bad in [None, Some((b"k".to_vec(), 0))] {
             let mut index = NameIndex::new();
-            index.extend([Some((first.clone(), 0)), bad].into_iter(), usize::MAX);
-            assert_eq!((index.leaves(Partition(0), &with_prefix(b"z")), index.next_start(Partition(0))), (None, None));
+            assert_eq!(index.extend([Some((first.clone(), 0)), bad].into_iter(), 1_000), 1_000);
+            assert_eq!(index.leaves(Partition(0), &with_prefix(b"z")), None);
+            assert_eq!(index.next_start(Partition(0)), Some(b"k".to_vec()));
         }
     }
 }

@@ -194,6 +194,8 @@ mod tests {
             let reverse = KeyRange::new("few:20".into(), "few:3".into(), true);
             assert_eq!(list(&lsm, "", &reverse), names("few:", 20..30));
         }
+        only_tree(&lsm).generation.filters.get().unwrap().trim_name_indexes(0);
+        assert_eq!(seeks(&lsm), 8 * LEAVES_PER_TREE);
     }
 
     #[test]

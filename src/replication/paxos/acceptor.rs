@@ -29,7 +29,7 @@ pub(crate) fn needs_value(state: &ShardState, requester: Requester, head: &Versi
     let Some(PendingResponse::Vote(request)) = state.pending_responses.get(requester) else { return false };
     match &request.kind {
         VoteKind::Prepare { known } => *known != Some(head.digest()),
-        VoteKind::Accept { register, splice, .. } => splice.is_some() || !register.supersedes(head),
+        VoteKind::Accept { register, splice, .. } => splice.is_some() || !register.replaces_values_of(head),
     }
 }
 

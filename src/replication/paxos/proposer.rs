@@ -24,7 +24,7 @@ use smallvec::SmallVec;
 use super::register::{Batch, ignores_value};
 use super::router::{Pending, Router};
 use super::tracker::QuorumTracker;
-use crate::causality::{Ballot, Splice};
+use crate::causality::{Ballot, Splice, VersionSet};
 use crate::collections::table::Table;
 use crate::collections::timers::Timers;
 use crate::ids::Lsn;
@@ -220,10 +220,11 @@ impl Proposer {
     }
 
     /// Returns whether a round needs more than the head of its key.
-    pub(crate) fn needs_value(&self, router: &Router, key: &Key, id: RoundId) -> bool {
+    pub(crate) fn needs_value(&self, router: &Router, key: &Key, id: RoundId, head: &VersionSet) -> bool {
         let Some(ActiveKey { round: Some(round), waiters, .. }) = self.keys.get(key) else { return false };
         let mut batch = round.requests.iter().chain(waiters).filter_map(|requester| router.get(*requester));
-        round.id == id && (round.keeps_value || !batch.all(|pending| ignores_value(&pending.request)))
+        round.id == id
+            && (round.keeps_value || !batch.all(|pending| ignores_value(&pending.request, head.omitted_bytes())))
     }
 
     /// Continues a round whose key the store has loaded, and returns the key's register afterwards.

@@ -184,7 +184,9 @@ impl Reader {
             result.quorum.hedged |= read.hedged_to.is_some();
             state.reply(requester, Ok(Reply::Read(result)));
         } else if read.is_from_client() {
-            router.on_request(state, read.reply_to, read.key.clone(), Request::Get(Get::new(read.key)), None);
+            let mut get = Get::new(read.key.clone());
+            get.options.may_omit_values = read.mode != LoadMode::Complete;
+            router.on_request(state, read.reply_to, read.key, Request::Get(get), None);
         } else {
             let rejection =
                 if matches!(read.phase, Phase::Loading) { Rejection::NoData } else { Rejection::Unconfirmed };

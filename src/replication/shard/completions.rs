@@ -174,7 +174,7 @@ impl Shard {
                 !versions.replaces_values_of(head)
             }
             KeyTask::Vote(requester) => acceptor::needs_value(&self.state, *requester, head),
-            KeyTask::Propose(round) => self.paxos.proposer.needs_value(&self.paxos.router, key, *round),
+            KeyTask::Propose(round) => self.paxos.proposer.needs_value(&self.paxos.router, key, *round, head),
             KeyTask::DropValues => false,
         }
     }

@@ -336,13 +336,14 @@ fn large_part_out_of_turn_is_reread() {
 }
 
 #[test]
-fn only_a_lone_exists_or_ttl_may_omit_the_value() {
+fn get_may_omit_the_value_if_it_serves_only_exists_and_ttl() {
     let omissions = |commands: &[&str]| {
         let mut session = session();
         run(&mut session, commands, false);
         Vec::from_iter(std::iter::from_fn(|| session.start(START, 0)).map(|it| it.request.options().may_omit_values))
     };
     assert_eq!(omissions(&["EXISTS app:a app:b", "PTTL app:c", "TYPE app:d"]), [true, true, true, false]);
+    assert_eq!(omissions(&["EXISTS app:a", "TTL app:a"]), [true]);
     assert_eq!(omissions(&["EXISTS app:a", "GET app:a"]), [false]);
     assert_eq!(omissions(&["MULTI", "TTL app:a", "GET app:a", "EXEC"]), [false]);
 }

@@ -468,14 +468,18 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Returns whether neither the reply to a request nor what it writes depends on the bytes of the current value.
-pub(super) fn ignores_value(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::Put(_)
-            | Request::Delete(_)
-            | Request::Edit(Edit { change: Change::Delete | Change::Set { .. }, returns_previous: false, .. })
-    )
+/// Returns whether a request can do without the current value, which has `stored_bytes`. A new value of about that size
+/// cannot, because it may be sent as a splice.
+pub(super) fn ignores_value(request: &Request, stored_bytes: usize) -> bool {
+    match request {
+        Request::Get(get) => get.options.may_omit_values,
+        Request::Delete(_) | Request::Edit(Edit { change: Change::Delete, returns_previous: false, .. }) => true,
+        Request::Put(Put { value, .. })
+        | Request::Edit(Edit { change: Change::Set { value, .. }, returns_previous: false, .. }) => {
+            2 * value.len() < stored_bytes
+        }
+        _ => false,
+    }
 }
 
 /// Returns whether a write's mode, which needs the `expected` revision, holds for a key with the `visible` one.

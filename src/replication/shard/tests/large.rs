@@ -189,9 +189,9 @@ fn get_that_may_omit_the_value_reads_none() {
 #[test]
 fn register_is_replaced_and_deleted_without_its_value() {
     let mut harness = Harness { has_large_keys: true, ..Harness::new() };
-    harness.write(put("=k", "first"));
-    harness.write(put("=k", "second"));
-    let rejected = harness.call(put_as("=k", "third", WriteMode::Absent, None));
+    harness.write(put("=k", "a rather long value"));
+    harness.write(put("=k", "shorter"));
+    let rejected = harness.call(put_as("=k", "x", WriteMode::Absent, None));
     assert!(matches!(rejected, Err(ServerError::PreconditionFailed { .. })), "{rejected:?}");
     let id = harness.request(Request::Edit(Edit::new(key("=k"), Change::Delete)));
     harness.sync();
@@ -204,7 +204,7 @@ fn register_is_replaced_and_deleted_without_its_value() {
 fn rejected_write_that_rewrites_the_register_keeps_its_value() {
     let mut harness = Harness { has_large_keys: true, ..Harness::new() };
     harness.write(put("=k", "first"));
-    let Request::Put(mut retry) = put_as("=k", "second", WriteMode::Absent, Some("id")) else { panic!("not a put") };
+    let Request::Put(mut retry) = put_as("=k", "x", WriteMode::Absent, Some("id")) else { panic!("not a put") };
     retry.options.retry = true;
     let before = harness.durable[&key("=k")].rank();
     let id = harness.request(Request::Put(retry));
@@ -233,4 +233,12 @@ fn patch_is_sent_whole_before_cluster_version_6() {
     let mut cluster = Cluster::at(ClusterVersion::PREVIOUS);
     cluster.set_field("large", &"v".repeat(10_000));
     assert_eq!(cluster.set_field("a", "1"), [true, true]);
+}
+
+#[test]
+fn small_change_to_a_register_that_is_not_in_memory_is_spliced() {
+    let mut harness = Harness { has_large_keys: true, ..Harness::new() };
+    harness.write(put("=k", &"v".repeat(2_000)));
+    harness.request(put("=k", &"v".repeat(2_001)));
+    assert!(harness.wal.last().unwrap().splice().is_some());
 }

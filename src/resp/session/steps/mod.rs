@@ -103,9 +103,10 @@ impl Steps {
         call.followers = followers;
         let started_at = *call.started_at.get_or_insert(now);
         let mut request = pipeline.unwrap_or_else(|| call.as_sent().clone());
-        if let Request::Get(get) = &mut request {
-            // The other reads that this one serves may need the value.
-            get.options.may_omit_values &= followers == 0 && matches!(call.request, Request::Get(_));
+        if let Request::Get(get) = &mut request
+            && get.options.may_omit_values
+        {
+            get.options.may_omit_values = self.may_omit_value(position, followers);
         }
         Some(Attempt { position, request, started_at, followers })
     }

@@ -70,6 +70,14 @@ impl Steps {
         (requests.len() - 1, Some(Request::Group(Group::pipeline(key.clone(), requests))))
     }
 
+    /// Returns whether none of the reads that share the get of a call needs the value.
+    pub(super) fn may_omit_value(&self, position: u64, followers: usize) -> bool {
+        let may_omit = |call: &Call| matches!(&call.request, Request::Get(get) if get.options.may_omit_values);
+        let mut followers = self.pipeline.successors(position).take(followers);
+        may_omit(self.call(position))
+            && followers.all(|entry| matches!(&entry.step, Step::Call(call) if may_omit(call)))
+    }
+
     /// Distributes the result of a run among its calls. `must_shed` says that there is no memory for further values.
     pub(super) fn finish_run(&mut self, mut position: u64, result: Outcome, must_shed: bool) {
         let free_bytes = if must_shed { 0 } else { MAX_HELD_BYTES.saturating_sub(self.held_bytes) };

@@ -177,7 +177,8 @@ pub const FIELD_SPLICE_FACTOR: usize = 8;
 /// would refuse the next ones too, and each would cost a second round trip.
 pub const SPLICE_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Total size of the writes that a shard keeps in case their splices are refused. Further ones are sent whole.
+/// Total size of the writes that a shard keeps in case one node refuses their splices. Further ones are sent whole. All
+/// nodes together get three times as much, so that one which is slow does not take the share of the others.
 pub const MAX_WITHHELD_WRITE_BYTES: usize = 16 * 1024 * 1024;
 
 /// Size in bytes at which a page ends. Sending it takes a few milliseconds on a slow network.

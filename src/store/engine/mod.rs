@@ -177,7 +177,7 @@ pub struct Engine {
     unflushed_since: Option<Instant>,
     /// Whether the next flush should start as soon as possible, regardless of its size.
     is_flush_urgent: bool,
-    /// The dirty keys with fields whose latest record is a delta.
+    /// The dirty keys with fields whose latest durable record is a delta. The WAL checks its own queue.
     delta_keys: BTreeSet<Key>,
     frozen: Option<FrozenFlush>,
     cache_hits: u64,

@@ -196,14 +196,14 @@ impl ShardState {
         let offer = match &mut request {
             // A merge that is passed on has been stripped by its sender.
             PeerRequest::Merge(merge) if merge.splice.is_some() && options.sender.is_none() => {
-                let spliced = merge.take_spliced().filter(|it| self.offers.may_splice(&it.key, sent_at));
+                let spliced = merge.take_spliced().filter(|it| self.offers.may_splice(to, &it.key, sent_at));
                 spliced.map(|spliced| (PeerRequest::Merge(spliced), traffic))
             }
             PeerRequest::Merge(merge) if is_offered && merge.versions.is_large() => {
                 Some((Offers::of_merge(merge), Traffic::Check))
             }
             PeerRequest::Vote(vote) => {
-                let spliced = vote.take_spliced().filter(|_| self.offers.has_room_for_write());
+                let spliced = vote.take_spliced().filter(|_| self.offers.has_room_for_write(to));
                 spliced.map(|spliced| (PeerRequest::Vote(spliced), traffic))
             }
             _ => None,
@@ -211,7 +211,7 @@ impl ShardState {
         let Some((offer, offer_traffic)) = offer else {
             return self.transmit((partition, to, first_hop), id, sender, request, traffic, timeout);
         };
-        self.offers.withhold(id, Offered { request, sender, traffic, timeout });
+        self.offers.withhold(id, Offered { to, request, sender, traffic, timeout });
         self.transmit((partition, to, first_hop), id, sender, offer, offer_traffic, timeout);
     }
 
@@ -292,7 +292,7 @@ impl ShardState {
             self.relay_failures.record(self.now.instant, (request.to, first_hop), response);
         }
         if let Some(offered) = self.offers.on_response(id).filter(|offered| offered.is_needed_after(response)) {
-            let Offered { request: whole, sender, traffic, timeout } = offered;
+            let Offered { request: whole, sender, traffic, timeout, .. } = offered;
             if let (PeerRequest::Merge(merge), Ok(PeerResponse::Rejected(Rejection::NoBase))) = (&whole, response) {
                 self.offers.on_splice_refused(&merge.key, self.now.instant);
             }

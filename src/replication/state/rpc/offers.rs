@@ -35,8 +35,8 @@ use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult, Rejection, Traff
 #[derive(Debug, Default)]
 pub(crate) struct Offers {
     offered: BTreeMap<PeerRequestId, Offered>,
-    /// The total size of the clients' writes in `offered`.
-    write_bytes: usize,
+    /// The total size of the clients' writes in `offered`, by receiver.
+    write_bytes: BTreeMap<NodeId, usize>,
     /// The keys whose patches are sent whole, and until when.
     unspliced: BTreeMap<Key, Instant>,
     sending: BTreeMap<PeerRequestId, Sending>,
@@ -49,6 +49,7 @@ pub(crate) struct Offers {
 /// A merge or an accept that waits for the response to its offer.
 #[derive(Debug)]
 pub(crate) struct Offered {
+    pub(crate) to: NodeId,
     pub(crate) request: PeerRequest,
     /// The sender's state at the time of the offer. A newer one could get old versions past a fence.
     pub(crate) sender: SenderState,
@@ -91,13 +92,14 @@ impl Offers {
     }
 
     /// Whether another write may be withheld. The send buffers do not limit these, since they only hold the splices.
-    pub(crate) fn has_room_for_write(&self) -> bool {
-        self.write_bytes < MAX_WITHHELD_WRITE_BYTES
+    pub(crate) fn has_room_for_write(&self, to: NodeId) -> bool {
+        self.write_bytes.get(&to).is_none_or(|bytes| *bytes < MAX_WITHHELD_WRITE_BYTES)
+            && self.write_bytes.values().sum::<usize>() < 3 * MAX_WITHHELD_WRITE_BYTES
     }
 
     /// Whether a patch of this key is worth offering as a splice.
-    pub(crate) fn may_splice(&self, key: &Key, now: Instant) -> bool {
-        self.has_room_for_write() && self.unspliced.get(key).is_none_or(|until| *until <= now)
+    pub(crate) fn may_splice(&self, to: NodeId, key: &Key, now: Instant) -> bool {
+        self.has_room_for_write(to) && self.unspliced.get(key).is_none_or(|until| *until <= now)
     }
 
     /// Records that a replica has refused the splice of a patch.
@@ -109,7 +111,7 @@ impl Offers {
 
     /// Keeps a request until the response to its offer.
     pub(crate) fn withhold(&mut self, id: PeerRequestId, offered: Offered) {
-        self.write_bytes += offered.write_bytes();
+        *self.write_bytes.entry(offered.to).or_default() += offered.write_bytes();
         self.offered.insert(id, offered);
     }
 
@@ -121,7 +123,10 @@ impl Offers {
     /// Records that an RPC has completed, and returns the withheld request if it was an offer.
     pub(crate) fn on_response(&mut self, id: PeerRequestId) -> Option<Offered> {
         self.sending.remove(&id);
-        self.offered.remove(&id).inspect(|offered| self.write_bytes -= offered.write_bytes())
+        let offered = self.offered.remove(&id)?;
+        *self.write_bytes.entry(offered.to).or_default() -= offered.write_bytes();
+        self.write_bytes.retain(|_, bytes| *bytes > 0);
+        Some(offered)
     }
 
     /// Returns the receivers and keys of the announcements that are due, and drops the expired expectations.

@@ -176,10 +176,22 @@ fn read_fetches_values_when_digests_differ() {
     assert!(cluster.value_bytes_read > 0, "the coordinator merges the version that it has missed");
 }
 
+/// Returns a single node that has this value under `=k`, and treats it as large.
+fn harness_with_register(value: &str) -> Harness {
+    let mut config = config(1, vec![]);
+    Arc::make_mut(&mut config.view).epoch = 1;
+    let mut harness = Harness { shard: Shard::new(Instant(0), config), has_large_keys: true, ..Harness::new() };
+    let id = harness.request(put("=k", value));
+    // The first write needs a prepare and an accept.
+    harness.sync();
+    harness.sync();
+    harness.outcome(id).unwrap();
+    harness
+}
+
 #[test]
 fn get_that_may_omit_the_value_reads_none() {
-    let mut harness = Harness { has_large_keys: true, ..Harness::new() };
-    harness.write(put("=k", "value"));
+    let mut harness = harness_with_register("value");
     let options = RequestOptions { may_omit_values: true, ..RequestOptions::default() };
     let siblings = harness.read(Get { options, ..Get::new(key("=k")) }).siblings;
     assert_eq!((siblings.len(), harness.value_loads), (1, 0));
@@ -188,8 +200,7 @@ fn get_that_may_omit_the_value_reads_none() {
 
 #[test]
 fn register_is_replaced_and_deleted_without_its_value() {
-    let mut harness = Harness { has_large_keys: true, ..Harness::new() };
-    harness.write(put("=k", "a rather long value"));
+    let mut harness = harness_with_register("a rather long value");
     harness.write(put("=k", "shorter"));
     let rejected = harness.call(put_as("=k", "x", WriteMode::Absent, None));
     assert!(matches!(rejected, Err(ServerError::PreconditionFailed { .. })), "{rejected:?}");
@@ -202,8 +213,7 @@ fn register_is_replaced_and_deleted_without_its_value() {
 
 #[test]
 fn rejected_write_that_rewrites_the_register_keeps_its_value() {
-    let mut harness = Harness { has_large_keys: true, ..Harness::new() };
-    harness.write(put("=k", "first"));
+    let mut harness = harness_with_register("first");
     let Request::Put(mut retry) = put_as("=k", "x", WriteMode::Absent, Some("id")) else { panic!("not a put") };
     retry.options.retry = true;
     let before = harness.durable[&key("=k")].rank();
@@ -237,8 +247,7 @@ fn patch_is_sent_whole_before_cluster_version_6() {
 
 #[test]
 fn small_change_to_a_register_that_is_not_in_memory_is_spliced() {
-    let mut harness = Harness { has_large_keys: true, ..Harness::new() };
-    harness.write(put("=k", &"v".repeat(2_000)));
+    let mut harness = harness_with_register(&"v".repeat(2_000));
     harness.request(put("=k", &"v".repeat(2_001)));
     assert!(harness.wal.last().unwrap().splice().is_some());
 }

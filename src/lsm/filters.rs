@@ -35,8 +35,8 @@ impl KeyspaceFilters {
 #[derive(Clone)]
 pub struct BloomFilters {
     map: TreeMap,
-    /// The memory for the pinned filters of each tree, in bytes.
-    tree_budget: u64,
+    /// The memory for the pinned filters of each tree, in bytes. Name indexes may use what they leave.
+    pub(super) tree_budget: u64,
     /// The filters of each tree's current keyspace, indexed by [`TreeId`].
     trees: Arc<[RwLock<Arc<KeyspaceFilters>>]>,
 }
@@ -80,6 +80,7 @@ impl Tree {
         let _update = filters.update.lock().unwrap_or_else(PoisonError::into_inner);
         let previous = filters.get();
         let next = TableFilters::read(&self.data, previous.as_deref(), self.lsm.filters.tree_budget);
+        next.trim_name_indexes(self.lsm.filters.tree_budget);
         *filters.current.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(next));
     }
 }

@@ -14,6 +14,7 @@ use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{ActorId, Key, NodeId, WallTime};
 
 use super::causality::{AcceptorRecord, Ballot, CausalHistory, OperationHash, Replacement, Splice, VersionSet};
+use super::io::LoadMode;
 use super::limits::MIN_LARGE_SET_BYTES;
 use super::merkle::{LEAVES_PER_TREE, LeafSet, RegisterLeaves};
 use crate::causality::entries::EncodedEntries;
@@ -59,8 +60,8 @@ pub enum PeerRequest {
     /// Confirm the register of a quorum read. Answered by [`PeerResponse::DigestMatch`] or [`Rejection::Unconfirmed`].
     Confirm(Confirm),
     /// Read a linearizable key without its proposer. Answered by [`PeerResponse::Outcome`] or
-    /// [`Rejection::Unconfirmed`].
-    QuorumRead(Key),
+    /// [`Rejection::Unconfirmed`]. With [`LoadMode::Head`], which needs cluster version 6, the value is empty.
+    QuorumRead(Key, LoadMode),
     /// Fail the forwarded attempts of a waiting put, whose client has hung up. Answered by [`PeerResponse::Ack`].
     Withdraw { key: Key, operation: OperationNumber },
     /// Count the backlog of hints that the shard of this partition has for `target`, in all of its partitions. Answered
@@ -171,7 +172,7 @@ impl Vote {
         match &self.kind {
             VoteKind::Prepare { .. } => 0,
             VoteKind::Accept { register, splice, .. } => {
-                register.bytes().max(splice.as_ref().map_or(0, |splice| splice.value_bytes()))
+                register.bytes().max(splice.as_ref().map_or(0, |splice| splice.stripped_bytes()))
             }
         }
     }
@@ -376,6 +377,9 @@ pub struct Merge {
     pub replaced: Box<[Replacement]>,
     /// The other replicas in the receiver's region, to which it passes the merge on as their gateway.
     pub pass_to: Box<[NodeId]>,
+    /// Builds the versions of a patch from the receiver's, or else is refused with [`Rejection::NoBase`]. With it,
+    /// `versions` are sent [stripped](Splice::strip). It needs cluster version 6.
+    pub splice: Option<Arc<Splice>>,
 }
 
 /// A read of a key's durable versions.
@@ -407,7 +411,20 @@ impl Merge {
             hint_for,
             replaced: Box::default(),
             pass_to: Box::default(),
+            splice: None,
         }
+    }
+
+    /// Takes the splice out of a merge, and returns a merge that has it in place of the versions that it builds.
+    pub(crate) fn take_spliced(&mut self) -> Option<Merge> {
+        let splice = self.splice.take()?;
+        Some(Merge { versions: Arc::new(splice.strip(&self.versions)), splice: Some(splice), ..self.clone() })
+    }
+
+    /// Returns the size of the whole versions, even if they are stripped. A splice thus takes the same connection as
+    /// its base, and does not overtake it.
+    pub(crate) fn bytes(&self) -> usize {
+        self.versions.bytes() + self.splice.as_ref().map_or(0, |splice| splice.stripped_bytes())
     }
 }
 
@@ -539,7 +556,7 @@ impl PeerRequest {
         match self {
             PeerRequest::Fetch(_) => true,
             PeerRequest::Merge(merge) => !merge.versions.is_large(),
-            PeerRequest::Forward(_) | PeerRequest::QuorumRead(_) | PeerRequest::Recover(_) => false,
+            PeerRequest::Forward(_) | PeerRequest::QuorumRead(..) | PeerRequest::Recover(_) => false,
             PeerRequest::Vote(vote) => vote.bytes() < MIN_LARGE_SET_BYTES,
             PeerRequest::Ping(_) | PeerRequest::Confirm(_) => true,
             PeerRequest::Gather(_) | PeerRequest::Relay(..) => false,
@@ -563,7 +580,7 @@ impl PeerRequest {
             PeerRequest::Recover(_) | PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } => false,
             PeerRequest::Forward(request) => request.is_write(),
             PeerRequest::Vote(vote) => vote.is_accept(),
-            PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => false,
+            PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(..) => false,
             PeerRequest::Relay(..) => false,
         }
     }
@@ -571,7 +588,7 @@ impl PeerRequest {
     /// Returns whether the request is a write that a node admits even if its disk is full.
     pub fn may_shrink(&self) -> bool {
         match self {
-            PeerRequest::Merge(merge) => merge.versions.with_values().next().is_none(),
+            PeerRequest::Merge(merge) => merge.splice.is_none() && merge.versions.with_values().next().is_none(),
             PeerRequest::Forward(request) => request.may_shrink(),
             PeerRequest::Vote(Vote { kind: VoteKind::Accept { register, fits_reserve, .. }, .. }) => {
                 *fits_reserve || register.with_values().next().is_none()
@@ -586,7 +603,7 @@ impl PeerRequest {
             PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => Some(&merge.key),
             PeerRequest::Sending(key) | PeerRequest::Vote(Vote { key, .. }) => Some(key),
             PeerRequest::Fetch(Fetch { key, .. }) => Some(key),
-            PeerRequest::Confirm(Confirm { key, .. }) | PeerRequest::QuorumRead(key) => Some(key),
+            PeerRequest::Confirm(Confirm { key, .. }) | PeerRequest::QuorumRead(key, _) => Some(key),
             PeerRequest::Withdraw { key, .. } => Some(key),
             PeerRequest::Forward(request) => request.key(),
             PeerRequest::Changes(..) | PeerRequest::Gather(_) | PeerRequest::Relay(..) => None,
@@ -602,7 +619,7 @@ impl PeerRequest {
             | PeerRequest::Offer(Merge { key, .. })
             | PeerRequest::Sending(key)
             | PeerRequest::Confirm(Confirm { key, .. })
-            | PeerRequest::QuorumRead(key)
+            | PeerRequest::QuorumRead(key, _)
             | PeerRequest::Withdraw { key, .. }
             | PeerRequest::Vote(Vote { key, .. })
             | PeerRequest::Fetch(Fetch { key, .. }) => ring.partition(key),
@@ -657,7 +674,7 @@ pub enum Rejection {
     /// The peer cannot confirm a quorum read, which therefore needs other replicas or the proposer. In response to an
     /// accept, it means that the proposal is a [fork](VersionSet::is_fork_of) of the peer's register.
     Unconfirmed,
-    /// The peer lacks the register that a splice builds on, and needs the whole proposal.
+    /// The peer lacks the versions that a splice builds on, and needs the whole proposal or merge.
     NoBase,
     /// The peer got no response to the request that it was to relay, which may still be applied.
     NoRoute,
@@ -689,7 +706,7 @@ const OVERHEAD_BYTES: usize = 256;
 /// Estimates the size of a request in bytes, without encoding it.
 pub fn peer_request_bytes(request: &PeerRequest) -> usize {
     let payload_bytes = match request {
-        PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => merge.versions.bytes() + size_of_val(&*merge.replaced),
+        PeerRequest::Merge(merge) | PeerRequest::Offer(merge) => merge.bytes() + size_of_val(&*merge.replaced),
         PeerRequest::Forward(request) => request_bytes(request),
         PeerRequest::Pull(pull) => 8 * (pull.known.len() + pull.skipped.len()),
         PeerRequest::List(list) => list.prefix.len() + list.range.start().len() + list.range.end().len(),
@@ -703,7 +720,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
         PeerRequest::Fetch(_) | PeerRequest::Compare(_) => 0,
         PeerRequest::Vote(vote) => vote.bytes(),
         PeerRequest::Relay(_, request) => return peer_request_bytes(request),
-        PeerRequest::Sending(_) | PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(_) => 0,
+        PeerRequest::Sending(_) | PeerRequest::Ping(_) | PeerRequest::Confirm(_) | PeerRequest::QuorumRead(..) => 0,
         PeerRequest::Withdraw { .. } | PeerRequest::CountHints { .. } | PeerRequest::Gather(_) => 0,
     };
     OVERHEAD_BYTES + payload_bytes

@@ -151,7 +151,8 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
             let hint = merge.hint_for.map_or(String::new(), |node| format!(" with a hint for {node}"));
             let others =
                 if merge.pass_to.is_empty() { String::new() } else { format!(", also for {}", nodes(&merge.pass_to)) };
-            format!("merge {} {}{hint}{others}", merge.key, versions(&merge.versions))
+            let verb = if merge.splice.is_some() { "splice" } else { "merge" };
+            format!("{verb} {} {}{hint}{others}", merge.key, versions(&merge.versions))
         }
         PeerRequest::Offer(offer) => format!("offer {} {}", offer.key, versions(&offer.versions)),
         PeerRequest::Vote(vote) => match vote.register() {
@@ -159,7 +160,7 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
             Some(register) => format!("accept {} {} in ballot {}", vote.key, versions(register), ballot(vote.ballot)),
         },
         PeerRequest::Confirm(confirm) => format!("confirm {}", confirm.key),
-        PeerRequest::QuorumRead(key) => format!("read {key}"),
+        PeerRequest::QuorumRead(key, _) => format!("read {key}"),
         PeerRequest::Withdraw { key, .. } => format!("withdraw {key}"),
         PeerRequest::CountHints { .. } => "count hints".to_owned(),
         PeerRequest::Changes(_, query) => format!("change log from {:?}", query.from),

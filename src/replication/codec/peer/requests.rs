@@ -16,10 +16,10 @@ use super::{MAX_PEER_FRAME_BYTES, get_nodes, put_nodes};
 use crate::causality::encoding::{
     get_history, get_replacements, get_versions, put_history, put_replacements, put_versions,
 };
-use crate::causality::{CausalHistory, OperationHash};
+use crate::causality::{CausalHistory, OperationHash, Splice};
 use crate::codec::changes::{get_gather, get_log_query, put_gather, put_log_query};
 use crate::codec::sets::put_partitions;
-use crate::io::SenderState;
+use crate::io::{LoadMode, SenderState};
 use crate::peer::{BeforeWrite, Confirm, Fetch, List, Merge, PeerRequest, TreeLevel};
 
 const MERGE: u8 = 0x21;
@@ -44,6 +44,7 @@ const CHANGES: u8 = 0x38;
 const GATHER: u8 = 0x39;
 const COUNTED: u8 = 0x3a;
 const RELAY: u8 = 0x3b;
+const QUORUM_READ_HEAD: u8 = 0x3e;
 const RANGE: u8 = 0x3f;
 
 const READS_USE_LAYOUT: u8 = 1;
@@ -54,6 +55,7 @@ const IS_SECOND_HOP: u8 = 8;
 const IS_HINT: u8 = 1;
 const HAS_REPLACED: u8 = 2;
 const HAS_PASS_TO: u8 = 8;
+const HAS_SPLICE: u8 = 16;
 
 /// A request that another node has sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,7 +130,8 @@ fn request_kind(request: &PeerRequest) -> u8 {
         PeerRequest::Vote(_) => PREPARE,
         PeerRequest::Ping(_) => PING,
         PeerRequest::Confirm(_) => CONFIRM,
-        PeerRequest::QuorumRead(_) => QUORUM_READ,
+        PeerRequest::QuorumRead(_, LoadMode::Complete) => QUORUM_READ,
+        PeerRequest::QuorumRead(..) => QUORUM_READ_HEAD,
         PeerRequest::Withdraw { .. } => WITHDRAW,
         PeerRequest::CountHints { .. } => COUNT_HINTS,
         PeerRequest::Changes(..) => CHANGES,
@@ -176,7 +179,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
             out.put_u64_le(*epoch);
             put_option(out, *digest, |out, digest| out.put_u64_le(digest));
         }
-        PeerRequest::QuorumRead(key) => put_key(out, key),
+        PeerRequest::QuorumRead(key, _) => put_key(out, key),
         PeerRequest::Withdraw { key, operation } => {
             put_key(out, key);
             out.put_u64_le(operation.writer);
@@ -248,7 +251,8 @@ fn get_request_body(body: &mut Reader, kind: u8) -> Result<PeerRequest> {
             epoch: body.u64("epoch")?,
             digest: body.option("flags", |body| body.u64("digest"))?,
         }),
-        QUORUM_READ => PeerRequest::QuorumRead(body.key()?),
+        QUORUM_READ => PeerRequest::QuorumRead(body.key()?, LoadMode::Complete),
+        QUORUM_READ_HEAD => PeerRequest::QuorumRead(body.key()?, LoadMode::Head),
         WITHDRAW => PeerRequest::Withdraw {
             key: body.key()?,
             operation: OperationNumber { writer: body.u64("writer")?, number: body.u64("number")? },
@@ -283,12 +287,13 @@ fn get_before_write(from: &mut Reader) -> Result<Box<BeforeWrite>> {
     }))
 }
 
-fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, pass_to }: &Merge) {
+fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, pass_to, splice }: &Merge) {
     put_key(out, key);
     out.put_u8(
         flag(hint_for.is_some(), IS_HINT)
             | flag(!replaced.is_empty(), HAS_REPLACED)
-            | flag(!pass_to.is_empty(), HAS_PASS_TO),
+            | flag(!pass_to.is_empty(), HAS_PASS_TO)
+            | flag(splice.is_some(), HAS_SPLICE),
     );
     if let Some(node) = hint_for {
         out.put_u64_le(node.0);
@@ -300,14 +305,18 @@ fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, pass
         put_nodes(out, pass_to);
     }
     put_versions(out, versions);
+    if let Some(splice) = splice {
+        splice.put(out);
+    }
 }
 
 fn get_merge(from: &mut Reader) -> Result<Merge> {
     let key = from.key()?;
-    let flags = from.flags("merge flags", IS_HINT | HAS_REPLACED | HAS_PASS_TO)?;
+    let flags = from.flags("merge flags", IS_HINT | HAS_REPLACED | HAS_PASS_TO | HAS_SPLICE)?;
     let hint_for = if flags & IS_HINT == 0 { None } else { Some(NodeId(from.u64("node")?)) };
     let replaced = if flags & HAS_REPLACED == 0 { Box::default() } else { get_replacements(from)?.into() };
     let pass_to = if flags & HAS_PASS_TO == 0 { Box::default() } else { get_nodes(from)?.into() };
     let versions = Arc::new(get_versions(from)?);
-    Ok(Merge { key, versions, hint_for, replaced, pass_to })
+    let splice = if flags & HAS_SPLICE == 0 { None } else { Some(Arc::new(Splice::get_fields(from)?)) };
+    Ok(Merge { key, versions, hint_for, replaced, pass_to, splice })
 }

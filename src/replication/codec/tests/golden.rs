@@ -19,15 +19,15 @@ use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
 
 use super::*;
 use crate::causality::{
-    Ballot, CausalHistory, DotRange, Operation, OperationHash, OperationResult, Register, ReplacedRetry, Replacement,
-    Supersedes, Verdict, Version, VersionExtras, VersionSet, Write, WriteEnvironment,
+    Ballot, CausalHistory, DotRange, Operation, OperationHash, OperationResult, PatchWrite, Register, ReplacedRetry,
+    Replacement, Supersedes, Verdict, Version, VersionExtras, VersionSet, Write, WriteEnvironment,
 };
 use crate::changes::{LogBlock, LogPage, LogPosition, LogQuery, SegmentName};
 use crate::codec::peer::{
     MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, decode_peer_response, encode_peer_error,
     encode_peer_response,
 };
-use crate::io::SenderState;
+use crate::io::{LoadMode, SenderState};
 use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::background_work::BackgroundWork;
 use crate::peer::{
@@ -164,6 +164,7 @@ fn options() -> RequestOptions {
         send_time: None,
         expiry: None,
         replica_names: false,
+        may_omit_values: false,
     }
 }
 
@@ -573,6 +574,17 @@ fn forward_pipeline() -> PeerRequest {
     PeerRequest::Forward(Box::new(Request::Group(Group::pipeline(key("=k"), requests))))
 }
 
+fn spliced_merge() -> PeerRequest {
+    let set = |base: &VersionSet, first, name: &str, bytes| {
+        let patch = Patch::new(key("k"), vec![(name.into(), FieldChange::Set(Value::new(vec![1; bytes]).unwrap()))]);
+        base.patch(first, PatchWrite::for_test(&patch, Write::for_test(None, Supersedes::All))).unwrap().versions
+    };
+    let base = set(&VersionSet::default(), dot(0xa, 1), "large", 1_000);
+    let next = Arc::new(set(&base, dot(0xb, 1), "small", 1));
+    let splice = crate::causality::Splice::between_fields(&base, &next, 1).map(Arc::new);
+    PeerRequest::Merge(Merge { splice, ..Merge::new(&key("k"), &next, None) }.take_spliced().unwrap())
+}
+
 fn peer_requests() -> Vec<Sample> {
     let merge = |hint_for, replaced: &[Replacement]| {
         let merge = Merge::new(&key("cart:17"), &Arc::new(two_versions()), hint_for);
@@ -624,13 +636,15 @@ fn peer_requests() -> Vec<Sample> {
         ("merge-hint", merge(Some(NodeId(0xd)), &[])),
         ("merge-replaced", merge(None, &[replacement()])),
         ("merge-passed-on", PeerRequest::Merge(passed_on)),
+        ("merge-spliced", spliced_merge()),
         ("offer", PeerRequest::Offer(Merge::new(&key("cart:17"), &Arc::new(two_versions().with_empty_values()), None))),
         ("sending", PeerRequest::Sending(key("cart:17"))),
         ("prepare", vote(VoteKind::Prepare { known: Some(0x1234) })),
         ("accept", vote(VoteKind::Accept { register, splice: None, fits_reserve: true })),
         ("accept-splice", vote(spliced)),
         ("confirm", PeerRequest::Confirm(Confirm { key: key("=k"), epoch: 2, digest: Some(7) })),
-        ("quorum-read", PeerRequest::QuorumRead(key("=k"))),
+        ("quorum-read", PeerRequest::QuorumRead(key("=k"), LoadMode::Complete)),
+        ("quorum-read-head", PeerRequest::QuorumRead(key("=k"), LoadMode::Head)),
         ("withdraw", PeerRequest::Withdraw { key: key("=k"), operation: OperationNumber { writer: 7, number: 9 } }),
         ("ping", PeerRequest::Ping(Partition(5))),
         (

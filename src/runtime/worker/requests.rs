@@ -38,7 +38,6 @@ pub(super) const SMALL_RESPONSE_BYTES: usize = 64 * 1024;
 
 impl Worker {
     /// Starts a request that has arrived on a connection.
-    #[expect(clippy::boxed_local, reason = "each move would copy the request")]
     pub fn on_received_request(&mut self, connection: &Rc<Connection>, request: Box<ReceivedRequest>) {
         match *request {
             ReceivedRequest::Binary(tag, ClientRequest::Single(request)) => match connection.check(&request) {

@@ -18,7 +18,7 @@ const ALLOWED_PATHS: [(&str, &[&str]); 13] = [
     ("hmac", &["src/replication/codec/auth.rs"]),
     ("sha2", &["src/replication/codec/auth.rs", "src/replication/membership/admission.rs"]),
     ("fjall", &["src/lsm"]),
-    ("xxhash_rust", &["src/lsm", "src/replication/causality/splice.rs"]),
+    ("xxhash_rust", &["src/lsm", "src/replication/causality/sized_versions.rs"]),
     ("glommio", &["src/runtime/io/uring.rs"]),
     // Its channels need no runtime, and connect the control thread with the workers.
     ("tokio::sync", &["src/"]),

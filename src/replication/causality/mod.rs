@@ -69,5 +69,5 @@ pub use splice::Splice;
 pub(crate) use sums::SumId;
 pub use sums::{CounterFloor, Sum};
 pub use version::{Operation, OperationHash, Version, VersionExtras};
-pub use version_set::{Replacement, VersionSet};
+pub use version_set::{LoadMode, Replacement, VersionSet};
 pub use write::{CreatedVersion, Supersedes, Write};

@@ -31,6 +31,17 @@ pub struct VersionSet {
     pub(super) omitted_bytes: usize,
 }
 
+/// How much of a key's versions a load needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LoadMode {
+    /// Like `Head`, for a key that garbage collection is about to remove, and that is therefore not worth caching.
+    Garbage,
+    /// The [head](VersionSet::head) is enough. The store still returns the values if they are small or in memory.
+    Head,
+    /// The versions with all their values.
+    Complete,
+}
+
 /// Records that a write has replaced an operation, so that a replica can reject late duplicates of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replacement {

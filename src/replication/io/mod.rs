@@ -20,6 +20,7 @@ use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
+pub use super::causality::LoadMode;
 use super::causality::{AcceptorRecord, Replacement, Splice, VersionSet};
 use super::merkle::{LeafDelta, LeafSet};
 use super::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
@@ -128,17 +129,6 @@ pub enum Cached {
     Miss,
     /// The key's newest durable versions, or `None` if the key is known to be absent.
     Hit(Option<Arc<VersionSet>>),
-}
-
-/// How much of a key's versions a load needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum LoadMode {
-    /// Like `Head`, for a key that garbage collection is about to remove, and that is therefore not worth caching.
-    Garbage,
-    /// The [head](VersionSet::head) is enough. The store still returns the values if they are small or in memory.
-    Head,
-    /// The versions with all their values.
-    Complete,
 }
 
 /// An action that a shard asks its runtime to perform.

@@ -13,8 +13,9 @@ use sloop_wire::request::request_bytes;
 use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{ActorId, Key, NodeId, WallTime};
 
-use super::causality::{AcceptorRecord, Ballot, CausalHistory, OperationHash, Replacement, Splice, VersionSet};
-use super::io::LoadMode;
+use super::causality::{
+    AcceptorRecord, Ballot, CausalHistory, LoadMode, OperationHash, Replacement, Splice, VersionSet,
+};
 use super::limits::MIN_LARGE_SET_BYTES;
 use super::merkle::{LEAVES_PER_TREE, LeafSet, RegisterLeaves};
 use crate::causality::entries::EncodedEntries;

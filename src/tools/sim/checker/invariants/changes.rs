@@ -118,7 +118,11 @@ impl Changes {
         let is_restored = !stored.data.contains_key(&append.key)
             && (stored.missing.contains(&model.ring.partition(&append.key))
                 || (stored.lost_data_at > Instant(0) && stored.dropped.contains_key(&append.key)));
-        if is_new || may_expire || is_restored {
+        // Even in a quiescent cluster, a get proposes a register, which a replica with a higher promise gets only later.
+        let is_late_copy = append.key.is_linearizable()
+            && matches!(&append.mutation, Mutation::Merge { incoming, .. }
+                if stored.data.get(&append.key).is_some_and(|old| old.rank() < incoming.rank()));
+        if is_new || may_expire || is_restored || is_late_copy {
             self.unsynced.insert((node, append.key.clone()), append.lsn);
             if let Some(changed) = &mut self.changed {
                 changed.insert(append.key.clone());

@@ -492,12 +492,12 @@ pub(crate) fn set_cluster_version(data_dir: &Path, version: u16) {
     const OFFSET: usize = 12 + 16 + 16 + 2 + 8;
     let path = data_dir.join("cluster");
     let mut bytes = fs::read(&path).unwrap();
-    // Those versions lack the list that ends the table. It is empty, and followed by the two optional layouts.
+    // Those versions lack the two lists that end the table. They are empty, and followed by the two optional layouts.
     let state = get_persisted_state(&mut Reader::new(&bytes[12..])).unwrap();
     let mut without_layouts = BytesMut::new();
     put_persisted_state(&mut without_layouts, &PersistedState { layout: None, pending: None, ..state });
     let table_end = 12 + without_layouts.len() - 2;
-    assert!(bytes.drain(table_end - 4..table_end).all(|byte| byte == 0));
+    assert!(bytes.drain(table_end - 8..table_end).all(|byte| byte == 0));
     bytes[OFFSET..OFFSET + 2].copy_from_slice(&version.to_le_bytes());
     let end = bytes.len() - 4;
     let checksum = crc32c::crc32c(&bytes[..end]);

@@ -2,8 +2,8 @@
 //!
 //! 1. After a complete page, the copy reflects every earlier full write, unless a log was lost meanwhile.
 //! 2. In a quiescent cluster, the copy equals the data, unless a majority of a key's replicas has left or lost its log.
-//! 3. A cursor expires only if a majority of N logs was lost, and a key is reported again only if it has changed or
-//!    was lost.
+//! 3. A cursor expires only if a majority of N logs was lost, and a key is reported again only if it has changed, was
+//!    lost, or has reached a replica late.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -120,6 +120,7 @@ impl Changes {
                 || (stored.lost_data_at > Instant(0) && stored.dropped.contains_key(&append.key)));
         // Even in a quiescent cluster, a get proposes a register, which a replica with a higher promise gets only later.
         let is_late_copy = append.key.is_linearizable()
+            && !append.is_transfer()
             && matches!(&append.mutation, Mutation::Merge { incoming, .. }
                 if stored.data.get(&append.key).is_some_and(|old| old.rank() < incoming.rank()));
         if is_new || may_expire || is_restored || is_late_copy {

@@ -492,7 +492,7 @@ pub(crate) fn set_cluster_version(data_dir: &Path, version: u16) {
     const OFFSET: usize = 12 + 16 + 16 + 2 + 8;
     let path = data_dir.join("cluster");
     let mut bytes = fs::read(&path).unwrap();
-    // Those versions lack the two lists that end the table. They are empty, and followed by the two optional layouts.
+    // Those versions lack the two empty lists that end the table. The two optional layouts follow them.
     let state = get_persisted_state(&mut Reader::new(&bytes[12..])).unwrap();
     let mut without_layouts = BytesMut::new();
     put_persisted_state(&mut without_layouts, &PersistedState { layout: None, pending: None, ..state });

@@ -118,7 +118,7 @@ impl Changes {
         let is_restored = !stored.data.contains_key(&append.key)
             && (stored.missing.contains(&model.ring.partition(&append.key))
                 || (stored.lost_data_at > Instant(0) && stored.dropped.contains_key(&append.key)));
-        // Even in a quiescent cluster, a get proposes a register, which a replica with a higher promise gets only later.
+        // Even in a quiescent cluster, a get proposes a register, which a replica with a higher promise gets later.
         let is_late_copy = append.key.is_linearizable()
             && !append.is_transfer()
             && matches!(&append.mutation, Mutation::Merge { incoming, .. }

@@ -63,10 +63,7 @@ pub(super) fn observe(model: &Model, now: Instant, observation: &Observation<'_>
 /// Whether a read may lack `dot` because garbage collection hides the key: it has found no trace of the key, and all
 /// `n` replicas have deleted it since.
 pub(super) fn is_hidden(model: &Model, key: &Key, returned: &Context, dot: Dot, n: u8) -> bool {
-    let deleted = model.nodes.iter().filter(|node| {
-        let versions = node.data.get(key).filter(|versions| versions.history().covers(dot));
-        versions.and_then(|versions| versions.expires_at()).is_some_and(|time| time <= node.latest_time)
-    });
+    let deleted = model.nodes.iter().filter(|node| node.has_deleted(key, dot));
     returned.history().ranges().is_empty() && deleted.count() >= n.into()
 }
 

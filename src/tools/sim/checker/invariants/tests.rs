@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_replication::causality::{KeyTtl, Kind, Removals, Sum, Version, VersionExtras, VersionSet};
+use sloop_replication::causality::{
+    CausalHistory, Context, KeyTtl, Kind, Removals, Sum, Version, VersionExtras, VersionSet,
+};
 use sloop_replication::io::Mutation;
 use sloop_replication::merkle::LeafDelta;
 use sloop_replication::ring::ClusterClock;
@@ -78,6 +80,21 @@ fn purged_value_must_not_return() {
     assert!(collection::observe(&model, Instant(0), &durable).is_ok());
     model.key(&key()).purged.insert(dot(1, 1));
     assert!(collection::observe(&model, Instant(0), &durable).is_err());
+}
+
+#[test]
+fn read_of_a_hidden_key_may_lack_its_deletion_but_not_the_next_value() {
+    let mut model = Fixture::new(3).model;
+    let tombstone = version_set(&[(1, 1)], &[&version(dot(1, 1), None)]);
+    let rewritten = version_set(&[(1, 2)], &[&version(dot(1, 2), Some("v"))]);
+    let no_trace = Context::from_history(CausalHistory::default());
+    for (versions, may_lack_deletion) in [(tombstone, [false, false, true]), (rewritten, [true; 3])] {
+        for (node, expected) in may_lack_deletion.into_iter().enumerate() {
+            model.on_durable(node, &append_merge(&versions, &versions));
+            let may_lack = |dot| staleness::is_hidden(&model, &key(), &no_trace, dot, 3);
+            assert_eq!([dot(1, 1), dot(1, 2)].map(may_lack), [expected, false]);
+        }
+    }
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The model: the true state of the cluster, as an observer of all nodes and clients knows it.
 
+mod deletions;
 mod regions;
 mod registers;
 
@@ -152,6 +153,8 @@ pub(crate) struct NodeModel {
     pub data: BTreeMap<Key, Arc<VersionSet>>,
     /// The causal histories of the keys that the node no longer stores.
     pub dropped: BTreeMap<Key, CausalHistory>,
+    /// The causal histories that keys had while they were deleted or expired, before they were written again.
+    pub deleted: BTreeMap<Key, CausalHistory>,
     /// The hints that the node stores durably.
     pub hints: BTreeMap<(Key, NodeId), Hint>,
     pub view: Option<Arc<View>>,
@@ -284,6 +287,7 @@ impl Model {
         let node_model = &mut self.nodes[node];
         match &append.mutation {
             Mutation::Merge { merged, .. } => {
+                node_model.remember_deletion(&append.key);
                 node_model.data.insert(append.key.clone(), Arc::clone(merged));
             }
             Mutation::Remove { .. } => node_model.drop_key(&append.key),
@@ -323,6 +327,9 @@ impl Model {
             node_model.data.keys().filter(|key| !recovered.data.contains_key(*key)).cloned().collect();
         for key in &dropped {
             node_model.drop_key(key);
+        }
+        for key in recovered.data.keys() {
+            node_model.remember_deletion(key);
         }
         node_model.data.clone_from(&recovered.data);
         node_model.hints = recovered.hints.iter().map(|(key, hint)| ((key.clone(), hint.target), *hint)).collect();
@@ -422,6 +429,7 @@ impl NodeModel {
             last_fault_at: Instant(0),
             data: BTreeMap::new(),
             dropped: BTreeMap::new(),
+            deleted: BTreeMap::new(),
             hints: BTreeMap::new(),
             view: None,
             view_changed_at: Instant(0),

@@ -9,8 +9,7 @@
 //! - From 100, nothing was written, and the same request may succeed later.
 //! - From 200, the write may have taken effect, or may still do so.
 
-use std::fmt::Write;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::{BufMut, BytesMut};
 
@@ -37,8 +36,9 @@ impl From<DecodeError> for ServerError {
     }
 }
 
-/// Most messages are shorter than this.
-const USUAL_TEXT_BYTES: usize = 128;
+/// The message for each cause of a refusal. An overloaded node sends far more of these than replies.
+static REFUSAL_TEXTS: LazyLock<[String; Refusal::ALL.len()]> =
+    LazyLock::new(|| Refusal::ALL.map(|cause| ServerError::overloaded(cause).to_string()));
 
 /// Encodes an error.
 pub fn put_error(out: &mut BytesMut, error: &ServerError) {
@@ -54,12 +54,10 @@ pub fn put_error(out: &mut BytesMut, error: &ServerError) {
         | ServerError::ChangesDisabled { reason: text }
         | ServerError::Unreadable { reason: text }
         | ServerError::Other { text, .. } => put_text(out, text, MAX_TEXT_BYTES),
-        other => {
-            // An overloaded node sends far more errors than replies, so the text must not grow piece by piece.
-            let mut text = String::with_capacity(USUAL_TEXT_BYTES);
-            write!(text, "{other}").expect("a string takes any text");
-            put_text(out, &text, MAX_TEXT_BYTES);
+        ServerError::Overloaded { cause: Some(cause), .. } if *error == ServerError::overloaded(*cause) => {
+            put_text(out, &REFUSAL_TEXTS[*cause as usize], MAX_TEXT_BYTES);
         }
+        other => put_text(out, &other.to_string(), MAX_TEXT_BYTES),
     }
     if let ServerError::PreconditionFailed { context, .. } | ServerError::ConditionFailed { context, .. } = error {
         put_bytes32(out, context);

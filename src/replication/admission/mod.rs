@@ -70,12 +70,19 @@ pub fn request_charge(request: &Request) -> usize {
 }
 
 /// Returns the delay after which the sender of an ordinary write moves on to another node, or else the timeout.
+#[inline]
 fn max_start_delay(request: &Request) -> Duration {
     let is_ordinary_write = request.is_write() && request.key().is_some_and(|key| !key.is_linearizable());
     match request.options().send_time {
         Some(sent) if is_ordinary_write && sent.max_delay_ms > 0 => Duration::from_millis(sent.max_delay_ms.into()),
         _ => request.timeout(),
     }
+}
+
+/// Returns how long a request may wait in its flow's queue.
+#[inline]
+fn max_wait(now: Instant, request: &Request, arrival: &Arrival) -> Duration {
+    (arrival.deadline.since(now) / 4).min(max_start_delay(request))
 }
 
 /// What the requests of a flow have in common.
@@ -274,17 +281,23 @@ impl Admission {
         self.in_flight.insert(id, Started { flow: class.flow, at: now, bytes: class.bytes });
     }
 
-    /// Queues a request, or rejects it if its flow has no memory left or would not start it in time.
+    /// Returns whether a request's flow has the memory to queue it, and would start it in time.
+    #[inline]
+    pub(crate) fn may_queue(&self, now: Instant, class: &Class, request: &Request, arrival: &Arrival) -> bool {
+        let has_room = |flow: &Flow| self.has_memory_for(flow) && flow.has_time(max_wait(now, request, arrival));
+        self.flows.get(&class.flow).is_some_and(has_room)
+    }
+
+    /// Queues a request, or rejects it unless it [may be queued](Admission::may_queue).
     pub(crate) fn enqueue(&mut self, now: Instant, id: RequestId, class: &Class, request: Request, arrival: Arrival) {
-        let max_wait = (arrival.deadline.since(now) / 4).min(max_start_delay(&request));
-        if !self.flows.get(&class.flow).is_some_and(|flow| self.has_memory_for(flow) && flow.has_time(max_wait)) {
+        if !self.may_queue(now, class, &request, &arrival) {
             return self.totals.rejected.push(id);
         }
         let flow = self.flows.get_or_default(class.flow);
         flow.target = class.target;
         flow.bytes += self.totals.add(&request);
         flow.is_overloaded &= !flow.queue.is_empty();
-        let expires_at = now + max_wait;
+        let expires_at = now + max_wait(now, &request, &arrival);
         flow.queue.push_back(Queued { id, request: Box::new(request), arrival, queued_at: now, expires_at });
     }
 

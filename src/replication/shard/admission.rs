@@ -1,7 +1,7 @@
 //! Starts, queues or refuses clients' requests, and holds writes while the store has no room.
 
 use sloop_wire::message::{Refusal, Request};
-use sloop_wire::types::Key;
+use sloop_wire::types::{Instant, Key};
 
 use super::Shard;
 use crate::admission::capacity;
@@ -11,12 +11,29 @@ use crate::io::arrival::Arrival;
 use crate::io::store::{AdmissionError, LocalStore};
 use crate::io::tenant::Tenant;
 use crate::io::{Cached, Effect, LoadMode};
+use crate::merkle::MerkleTrees;
 use crate::paxos::acceptor;
 use crate::peer::{PeerRequest, PeerResponse, Rejection, has_large_value};
 use crate::replica;
 use crate::state::continuations::{ReplyTo, Requester};
 
 impl Shard {
+    /// Returns whether the shard would refuse a request at once, with [`Refusal::Queue`]. Under heavy overload most
+    /// requests are refused, and a caller that asks first saves the cost of keeping track of them.
+    #[inline]
+    pub fn is_queue_full(
+        &self,
+        now: Instant,
+        trees: &MerkleTrees,
+        tenant: Tenant,
+        request: &Request,
+        arrival: &Arrival,
+    ) -> bool {
+        let Some(key) = request.key().filter(|_| self.admission.queued() > 0) else { return false };
+        let class = self.admission.classify(&self.state, trees, tenant, key, request);
+        !self.admission.admits(&class) && !self.admission.may_queue(now, &class, request, arrival)
+    }
+
     /// Starts or queues a new client request.
     #[inline]
     pub(super) fn admit(

@@ -9,9 +9,10 @@ use std::time::Duration;
 use sloop_replication::ids::{ClusterVersion, RequestId};
 use sloop_replication::io::Input;
 use sloop_replication::io::arrival::{Arrival, SentAt};
+use sloop_replication::io::store::LocalStore as _;
 use sloop_replication::io::tenant::Tenant;
 use sloop_resp::Attempt;
-use sloop_store::driver::is_load_sampled;
+use sloop_store::driver::{ShardDriver, is_load_sampled};
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{
@@ -234,6 +235,10 @@ impl Worker {
         let id = self.track(origin, &request, arrival, None);
         if self.phase != Phase::Serving {
             return self.on_outcome(id, Err(ServerError::ShuttingDown));
+        }
+        let ShardDriver { shard, engine, .. } = &self.parts.driver;
+        if shard.is_queue_full(self.now.instant, engine.merkle_trees(), tenant, &request, &arrival) {
+            return self.refuse(id, Refusal::Queue);
         }
         if !self.try_charge(id, tenant, &request) {
             return self.refuse(id, Refusal::RequestMemory);

@@ -264,7 +264,7 @@ impl Connection {
         if hung_up {
             self.client_status.borrow_mut().on_hang_up();
         }
-        if !self.is_paused.get() && (hung_up || self.shedding_ticks.get() == 0) {
+        if !self.is_paused.get() && (hung_up || !self.is_shed()) {
             self.schedule();
         }
     }
@@ -276,6 +276,12 @@ impl Connection {
     pub fn on_shed(&self) {
         // A tick sheds the requests that have waited too long just before it reaches the connections.
         self.shedding_ticks.set(2);
+    }
+
+    /// Returns whether a request of the connection has recently been refused for lack of capacity.
+    #[inline]
+    pub fn is_shed(&self) -> bool {
+        self.shedding_ticks.get() > 0
     }
 
     /// Resumes the connection, and schedules the read that shedding has put off. The next tick of a worker that is not

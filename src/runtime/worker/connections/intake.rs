@@ -140,7 +140,9 @@ impl Intake {
         let requests = self.received.len();
         while !self.received.is_empty() {
             let group = self.received.len().min(MAX_PREFETCH);
-            worker.prefetch(self.received.iter().take(group).filter_map(|(_, received)| received.key()));
+            // The requests of a connection that is being shed are refused or queued, and need no data yet.
+            let starting = self.received.iter().take(group).filter(|(connection, _)| !connection.is_shed());
+            worker.prefetch(starting.filter_map(|(_, received)| received.key()));
             for (connection, received) in self.received.drain(..group) {
                 dispatch_one(worker, &mut self.input, &connection, received);
             }

@@ -35,6 +35,13 @@ pub(super) struct NameIndex {
     bytes: usize,
 }
 
+/// The next part of an index. It is built without the index's lock, which flushes and compactions need too.
+pub(super) struct Extension {
+    segment: Option<Segment>,
+    /// The new [`NameIndex::rest`].
+    rest: Option<Vec<u8>>,
+}
+
 struct Segment {
     /// The first name of each group, and then the last name of all.
     fences: Names,
@@ -77,14 +84,24 @@ impl NameIndex {
         if self.covers(partition) { None } else { self.rest.clone() }
     }
 
-    /// Adds a segment from the keys and value sizes that follow [`NameIndex::next_start`], and returns its cost.
-    /// An entry is `None` if it is unreadable, which the scans of its partition will report. Nothing is added
+    /// Adds what was read from `start` on, unless the index has been dropped or extended in the meantime.
+    pub(super) fn extend(&mut self, start: &[u8], Extension { segment, rest }: Extension) {
+        if self.rest.as_deref() == Some(start) {
+            self.bytes += segment.as_ref().map_or(0, Segment::bytes);
+            self.segments.extend(segment);
+            self.rest = rest;
+        }
+    }
+}
+
+impl Extension {
+    /// Builds a segment from the keys and value sizes that follow [`NameIndex::next_start`], and returns it with its
+    /// cost. An entry is `None` if it is unreadable, which the scans of its partition will report. Nothing is built
     /// then, at the full cost, so that the next attempt waits.
-    pub(super) fn extend(
-        &mut self,
+    pub(super) fn read(
         entries: impl Iterator<Item = Option<(impl AsRef<[u8]>, usize)>>,
         max_cost: usize,
-    ) -> usize {
+    ) -> (Option<Extension>, usize) {
         let mut names = Names::default();
         let mut places = Vec::new();
         let mut cost = 0;
@@ -92,7 +109,7 @@ impl NameIndex {
         for entry in entries {
             let decoded = entry.as_ref().map(|(key, _)| PartitionKey::from_data_key(key.as_ref()));
             let (Some((lsm_key, value_bytes)), Some(Ok(key))) = (&entry, decoded) else {
-                return max_cost;
+                return (None, max_cost);
             };
             names.push(key.key.as_bytes());
             places.push((key.partition, u32::from(key.leaf.0)));
@@ -102,12 +119,7 @@ impl NameIndex {
                 break;
             }
         }
-        if let Some(segment) = Segment::new(&names, places) {
-            self.bytes += segment.bytes();
-            self.segments.push(segment);
-        }
-        self.rest = rest;
-        cost
+        (Some(Extension { segment: Segment::new(&names, places), rest }), cost)
     }
 }
 
@@ -193,7 +205,8 @@ mod tests {
     fn extend(index: &mut NameIndex, keys: &[PartitionKey], max_cost: usize) -> bool {
         let Some(start) = index.next_start(Partition(PARTITIONS.end)) else { return false };
         let rest = keys.iter().map(PartitionKey::data_key).filter(|key| *key >= start);
-        index.extend(rest.map(|key| Some((key, 0))), max_cost);
+        let (extension, _) = Extension::read(rest.map(|key| Some((key, 0))), max_cost);
+        index.extend(&start, extension.unwrap());
         true
     }
 
@@ -237,10 +250,17 @@ mod tests {
     fn unreadable_entry_leaves_its_partitions_unindexed() {
         let first = stored_keys()[0].data_key();
         for bad in [None, Some((b"k".to_vec(), 0))] {
-            let mut index = NameIndex::new();
-            assert_eq!(index.extend([Some((first.clone(), 0)), bad].into_iter(), 1_000), 1_000);
-            assert_eq!(index.leaves(Partition(0), &with_prefix(b"z")), None);
-            assert_eq!(index.next_start(Partition(0)), Some(b"k".to_vec()));
+            assert!(matches!(Extension::read([Some((first.clone(), 0)), bad].into_iter(), 1_000), (None, 1_000)));
         }
+    }
+
+    #[test]
+    fn dropped_index_takes_no_later_segment() {
+        let keys = stored_keys();
+        let start = keys[keys.len() / 2].data_key();
+        let (extension, _) = Extension::read([Some((&start, 0))].into_iter(), usize::MAX);
+        let mut index = NameIndex::new();
+        index.extend(&start, extension.unwrap());
+        assert_eq!((index.bytes(), index.leaves(Partition(0), &with_prefix(b"z"))), (0, None));
     }
 }

@@ -20,7 +20,7 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
 use super::internals::TableFilters;
-use super::name_index::SEGMENT_COST_BYTES;
+use super::name_index::{Extension, SEGMENT_COST_BYTES};
 use super::{LsmError, Tree, YIELD_ENTRIES};
 
 impl Tree {
@@ -59,9 +59,12 @@ impl Tree {
         credit.fetch_add((seeks * SEEK_COST_BYTES * tables.tables_with_prefix(&prefix).count()) as i64, Relaxed);
         for table in tables.tables_with_prefix(&prefix) {
             while credit.load(Relaxed) > 0 && index_bytes() < budget {
-                let mut index = table.name_index();
-                let Some(start) = index.next_start(partition) else { break };
-                let cost = index.extend(self.read_table_keys(table, start..end.clone()), SEGMENT_COST_BYTES);
+                let Some(start) = table.name_index().next_start(partition) else { break };
+                let keys = self.read_table_keys(table, start.clone()..end.clone());
+                let (extension, cost) = Extension::read(keys, SEGMENT_COST_BYTES);
+                if let Some(extension) = extension {
+                    table.name_index().extend(&start, extension);
+                }
                 credit.fetch_sub(cost as i64, Relaxed);
             }
         }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_admin_api::cluster::{Liveness, MemberState, MemberStatus};
 use sloop_admin_api::format::age;
 use sloop_admin_api::health::{ClusterHealth, Finding, Goal, NoQuorum};
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::limits::LATE_WRITE_MARGIN;
 use sloop_replication::membership::ClockOffset;
 use sloop_replication::quorum::Quorums;
@@ -313,7 +314,13 @@ impl Rules<'_> {
             return Some(format!("It cannot finish, because {obstacle}."));
         }
         let can_cancel = view.change.as_ref().is_some_and(|change| change.step < ChangeStep::Read);
-        let way_out = if can_cancel { ", or run `sloop cluster cancel`" } else { "" };
+        let way_out = if can_cancel {
+            ", or run `sloop cluster cancel`"
+        } else if view.version < ClusterVersion::SIXTH {
+            ", or upgrade all nodes and run `sloop cluster finalize-upgrade`"
+        } else {
+            ""
+        };
         reports().find_map(|(node, report)| {
             let peer = report.unreachable.iter().find(|peer| takes_part(NodeId::from_name(peer)))?;
             let name = view.node_name(*node);

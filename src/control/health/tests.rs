@@ -341,6 +341,9 @@ fn layout_change_names_a_cut_link_or_a_failed_disk() {
     let advice = |cluster: &Cluster| cluster.health().blocker(Goal::NoTransfers).unwrap().advice.clone();
     cluster.cut(&[1], &[2]);
     assert!(advice(&cluster).contains("repair that link, or run `sloop cluster cancel`"));
+    Arc::make_mut(cluster.view.change.as_mut().unwrap()).step = ChangeStep::Read;
+    cluster.view.version = sloop_replication::ids::ClusterVersion::PREVIOUS;
+    assert!(advice(&cluster).contains("or upgrade all nodes and run `sloop cluster finalize-upgrade`"));
     cluster.reports[3].disk = Disk::Failed;
     assert!(advice(&cluster).contains("the disk of n3 has failed"));
     for report in &mut cluster.reports[..3] {

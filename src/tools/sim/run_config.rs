@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sloop_replication::causality::ContextKey;
 use sloop_replication::codec::auth::Secret;
-use sloop_replication::ids::LogId;
+use sloop_replication::ids::{ClusterVersion, LogId};
 use sloop_replication::limits::DEFAULT_HINT_BYTES;
 use sloop_replication::ring::ReplicationConfig;
 use sloop_store::EngineConfig;
@@ -221,6 +221,8 @@ pub(crate) struct RunConfig {
     pub store: StoreSizes,
     pub background_rate: u64,
     pub anti_entropy_interval: Duration,
+    /// The newest cluster version that the nodes support at first.
+    pub version: ClusterVersion,
     pub keeps_hints: bool,
     /// Memory for the hints of each shard, in bytes.
     pub max_hints_bytes: usize,
@@ -321,6 +323,7 @@ impl RunConfig {
             },
             background_rate: rng.pick(&[64 * kib, 1_024 * kib]),
             anti_entropy_interval: ms(rng.pick(&[1_000, 3_000, 5_000])),
+            version: ClusterVersion::LATEST,
             keeps_hints: !rng.per_mille(250),
             max_hints_bytes: DEFAULT_HINT_BYTES,
             tombstone_grace: ms(rng.pick(&[3_000, 3_000, 10_000, 3_600_000])),

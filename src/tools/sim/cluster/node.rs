@@ -58,6 +58,8 @@ pub(crate) struct SimNode {
     pub has_bit_flip: bool,
     /// Whether the node ignores the salt that it is given when it joins.
     has_own_salt: bool,
+    /// The newest cluster version that the next process supports.
+    pub max_version: ClusterVersion,
     /// The actor ids and counters that the last process saved at a clean shutdown, and that the next process reuses.
     saved_actors: Vec<(ActorId, u64)>,
 }
@@ -98,6 +100,7 @@ impl SimNode {
             is_removed: false,
             has_bit_flip: false,
             has_own_salt: env.config.has_own_salts,
+            max_version: env.config.version,
             saved_actors: Vec::new(),
         }
     }
@@ -193,7 +196,7 @@ impl SimNode {
             address,
             http,
             shard_map: self.cores,
-            max_version: ClusterVersion::LATEST,
+            max_version: self.max_version,
         }
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sloop_replication::ids::ClusterVersion;
 use sloop_replication::limits::TOMBSTONE_GRACE;
 use sloop_replication::membership::{AdminCommand, CommandId};
 use sloop_replication::ring::ReplicationConfig;
@@ -205,6 +206,9 @@ impl Script {
                 }
             }
             ["stop", nodes @ ..] => self.each(nodes, |world, index| world.cluster.stop(index)),
+            ["upgrade", nodes @ ..] => {
+                self.each(nodes, |world, index| world.cluster.nodes[index].max_version = ClusterVersion::LATEST)
+            }
             ["start", nodes @ ..] => self.each(nodes, World::start),
             ["pause", "the", "membership", "of", node] => {
                 self.each(&[node], |world, index| world.cluster.pause(index, PauseScope::Control))
@@ -405,6 +409,7 @@ impl Script {
             ["replicas", n] => AdminCommand::Replicas { n: n.parse().expect("a number"), r: None, w: None },
             ["commit"] => AdminCommand::Commit,
             ["cancel"] => AdminCommand::Cancel,
+            ["finalize"] => AdminCommand::FinalizeUpgrade,
             ["commit", "with", "loss"] => {
                 AdminCommand::CommitWithLoss((0..self.world.cluster.env.config.partitions).map(Partition).collect())
             }
@@ -501,6 +506,7 @@ fn config(settings: &[&str]) -> RunConfig {
         read_latency: ms(1),
         anti_entropy_interval: time("anti-entropy", Duration::from_secs(3_600)),
         change_retention: settings.contains(&"feed").then_some(Duration::MAX),
+        version: if settings.contains(&"previous") { ClusterVersion::PREVIOUS } else { calm.version },
         keeps_hints: setting("hints") != Some("off"),
         max_hints_bytes: setting("hint-bytes").map_or(calm.max_hints_bytes, |bytes| bytes.parse().expect("a number")),
         tombstone_grace: time("grace", TOMBSTONE_GRACE),

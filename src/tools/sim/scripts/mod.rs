@@ -8,6 +8,8 @@
 //!                               hints=off (except for hints that count towards W), hint-bytes=N, flush=60s
 //! cluster rtt=80ms,180ms,240ms  regions a, b and c, with round trips a-b, a-c and b-c; also regions=2, mbit=50
 //! cluster linearizable          the script is about the key `=k` rather than `k`
+//! cluster previous              starts at the previous cluster version, until `upgrade replica1`, a restart of each
+//!                               node, and `admin finalize at replica1`
 //! > put =k 1 at replica1        also: if-revision / if-unchanged (as the client last saw it), if-absent, if-absent
 //!                               wait, op 1:5 (writer 1, whose number is 5 ms after the start of the script)
 //! > add =k 5 at replica1        other edits: touch =k, claim =k 1 (set if absent), take =k (get and delete);

@@ -139,6 +139,30 @@ fn change_with_one_replica_finishes_although_links_are_cut_after_reads_have_move
     }
 }
 
+/// Nodes of the previous release cannot relay, so the way out is to complete the upgrade.
+#[test]
+fn finalizing_an_upgrade_frees_a_change_beside_a_cut_link() {
+    let restarts = ["replica1", "replica2", "replica3", "spare1"]
+        .map(|node| format!("> upgrade {node}\n> kill {node}\n> start {node}\n> wait 5s\n"))
+        .concat();
+    check(&format!(
+        "cluster nodes=4 previous
+         > put k 1 at replica1
+         > admin leave replica3 at replica1
+         > admin commit at replica1 at once
+         > wait until spare1 is at read
+         > cut spare1 from replica1
+         > wait 15s
+         > step at spare1 -> read
+         {restarts}
+         > step at spare1 -> read
+         > admin finalize at replica2
+         > wait 15s
+         > step at spare1 -> no change
+         > get k q=3 at replica2 -> found 1"
+    ));
+}
+
 /// The second write leaves a hint with a large value, which is offered before it is sent.
 #[test]
 fn leaving_node_hands_off_across_a_cut_link() {

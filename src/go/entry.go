@@ -1,7 +1,6 @@
 package sloop
 
 import (
-	"bytes"
 	"encoding/base64"
 	"maps"
 	"strconv"
@@ -63,8 +62,7 @@ type reply struct {
 	Sum          int64 `json:"sum"`
 
 	// Gets.
-	Found    *bool  `json:"found"`
-	Value    []byte `json:"valueBase64"`
+	Found    *bool `json:"found"`
 	Siblings []struct {
 		Field     *string `json:"field"`
 		Counter   *string `json:"counter"`
@@ -146,14 +144,16 @@ func (r *reply) entry(key string) Entry {
 	}
 	maps.Copy(entry.Counters, r.Counters)
 
+	// Among values with the same timestamp, the last one wins.
 	var latest Sibling
 	for _, version := range r.Siblings {
+		// Only the full form of the JSON, which nodes of 0.5.0 send, has the fields here too.
 		if version.Field != nil || version.Counter != nil {
 			continue
 		}
 		sibling := Sibling{version.Value, time.UnixMilli(version.WrittenAt), expiry(version.ExpiresAt)}
 		entry.Siblings = append(entry.Siblings, sibling)
-		if bytes.Equal(sibling.Value, r.Value) && !sibling.WrittenAt.Before(latest.WrittenAt) {
+		if !sibling.WrittenAt.Before(latest.WrittenAt) {
 			latest = sibling
 		}
 	}

@@ -1,6 +1,7 @@
 package sloop
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"io"
@@ -19,6 +20,8 @@ const (
 	// How long a health check may take, and for how long its result is reused.
 	checkTimeout  = 400 * time.Millisecond
 	checkLifetime = 100 * time.Millisecond
+	// How many bytes are allocated for a response before they arrive.
+	maxPreallocation = 16 << 20
 )
 
 // node is what the client knows about one address.
@@ -91,8 +94,10 @@ func (n *node) exchange(
 	if date, err := http.ParseTime(reply.Header.Get("Date")); err == nil {
 		n.clockLead.Store(new(time.Until(date) + time.Second/2))
 	}
-	content, err := io.ReadAll(reply.Body)
-	return response{reply.StatusCode, content, reply.Header.Get("Retry-After")}, err
+	var content bytes.Buffer
+	content.Grow(int(min(max(reply.ContentLength, 0), maxPreallocation)) + bytes.MinRead)
+	_, err = content.ReadFrom(reply.Body)
+	return response{reply.StatusCode, content.Bytes(), reply.Header.Get("Retry-After")}, err
 }
 
 // check starts a health check, unless one is running or is younger than maxAge. It returns a function that waits for

@@ -74,6 +74,7 @@ func (c *Client) send(parent context.Context, r *request) (*reply, error) {
 		call.operationID = c.writers.nextID(*r.writer, c.clusterTime(isLinearizable(r.writtenKey)))
 		r.header.Set(operationHeader, call.operationID)
 	}
+	r.header.Set("Accept", "application/json; form=minimal")
 	if c.token != "" {
 		r.header.Set("Authorization", "Bearer "+c.token)
 	}

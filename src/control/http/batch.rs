@@ -99,6 +99,7 @@ struct Batch {
     state: Arc<AppState>,
     requester: Requester,
     options: RequestOptions,
+    representation: Representation,
     keys: KeyList,
     /// The memory of the request body, which now covers `keys`.
     _permit: Option<Permit>,
@@ -113,7 +114,9 @@ struct Batch {
 /// Responds with one result per key, in the order of the request.
 pub(super) async fn get(AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest, body: Body) -> Result {
     requester.access.require(Permission::Read)?;
-    let mut options = RequestOptions { replica_names: true, ..request::options(&uri, &headers, "r")? };
+    let representation = kv::negotiate_json(&headers);
+    let replica_names = representation == Representation::Json;
+    let mut options = RequestOptions { replica_names, ..request::options(&uri, &headers, "r")? };
     if headers.contains_key(&CONTEXT) {
         return Err(ApiError::malformed(format!("a context belongs to one key: omit {CONTEXT}, or use GET /kv/KEY")));
     }
@@ -127,7 +130,8 @@ pub(super) async fn get(AuthorizedRequest { state, requester, uri, headers }: Au
         options.quorum = request::parse_quorum("quorum", &quorum.to_string())?;
     }
     let chunk_keys = FIRST_CHUNK_KEYS;
-    let batch = Batch { state, requester, options, keys, _permit: permit, done: 0, chunk_keys, refusal: None };
+    let batch =
+        Batch { state, requester, options, representation, keys, _permit: permit, done: 0, chunk_keys, refusal: None };
     let chunks = stream::unfold(Some(batch), async |batch| {
         let mut batch = batch?;
         let chunk = batch.next_chunk().await;
@@ -164,8 +168,9 @@ impl Batch {
         let is_first = self.done == 0;
         self.done += results.len();
         let is_last = self.done == self.keys.len();
-        let state = Arc::clone(&self.state);
-        let chunk = encoding::offload_if_large(bytes, move || encode(&state, &results, is_first, is_last)).await;
+        let (state, representation) = (Arc::clone(&self.state), self.representation);
+        let encode = move || encode(&state, &results, representation, is_first, is_last);
+        let chunk = encoding::offload_if_large(bytes, encode).await;
         budget::hold_until_dropped(chunk.into(), Arc::new(reservation))
     }
 
@@ -205,7 +210,13 @@ impl Batch {
 }
 
 /// Encodes consecutive results as a part of `{"results":[..]}`.
-fn encode(state: &AppState, results: &[Result<ReadResult>], is_first: bool, is_last: bool) -> Vec<u8> {
+fn encode(
+    state: &AppState,
+    results: &[Result<ReadResult>],
+    representation: Representation,
+    is_first: bool,
+    is_last: bool,
+) -> Vec<u8> {
     let mut out = Vec::with_capacity(total_size(results));
     if is_first {
         out.extend_from_slice(br#"{"results":["#);
@@ -215,7 +226,7 @@ fn encode(state: &AppState, results: &[Result<ReadResult>], is_first: bool, is_l
             out.push(b',');
         }
         let appended = match result {
-            Ok(result) => response::append_get(&mut out, &state.node, result),
+            Ok(result) => response::append_get(&mut out, &state.node, result, representation),
             Err(error) => Err(error.clone()),
         };
         if let Err(error) = appended {

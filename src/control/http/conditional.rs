@@ -26,11 +26,13 @@ const MAX_ETAG_CONTEXT_BYTES: usize = 1_024;
 /// Stands for a weak or foreign entity tag, which must never match. No key reaches this revision.
 const UNMATCHED_REVISION: u64 = u64::MAX;
 
-/// The two representations of a key.
+/// The representations of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Representation {
     /// All siblings and the context, as JSON.
     Json,
+    /// The [minimal](super::minimal) JSON.
+    Minimal,
     /// The bytes of the latest value.
     Raw,
 }
@@ -49,6 +51,7 @@ pub(super) fn entity_tag(context: &[u8], siblings: usize, representation: Repres
     let tag = match representation {
         Representation::Json if siblings == 1 => ["\"", &context, "\""].concat(),
         Representation::Json => format!("\"{context}.{siblings}\""),
+        Representation::Minimal => format!("\"{context}.{siblings}.minimal\""),
         Representation::Raw => format!("\"{context}.{siblings}.raw\""),
     };
     Some(tag.try_into().expect("base64 is visible ASCII"))
@@ -97,7 +100,7 @@ impl Preconditions {
                 response = not_modified(response);
             }
         }
-        // Any node may change a key at any time, so a cache has to revalidate before each use. Both representations of
+        // Any node may change a key at any time, so a cache has to revalidate before each use. All representations of
         // a linearizable key have the same tag, so a cache could mix them up, and must not store them at all.
         let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
         let is_cacheable = is_read && tag.is_some_and(|tag| parse_revision_tag(tag).is_none());

@@ -30,8 +30,8 @@ pub(super) async fn get(
     let (result, permit) =
         requester.budget(&state.response_memory).read(|| read(&state, &requester, get.clone()), size).await?;
     let mut response = match representation {
-        Representation::Json => response::get_json(&state.node, method, result, permit).await?,
         Representation::Raw => response::get_raw(&result, permit)?,
+        json => response::get_json(&state.node, method, result, json, permit).await?,
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
@@ -130,7 +130,18 @@ fn negotiate(headers: &HeaderMap) -> Representation {
     };
     match preference(headers, RAW) {
         Some(raw) if raw.quality > 0.0 && is_preferred(raw) => Representation::Raw,
-        _ => Representation::Json,
+        _ => negotiate_json(headers),
+    }
+}
+
+/// Picks the form of JSON. Nodes of 0.5.0 ignore the parameter, so a client must also understand the full form.
+pub(super) fn negotiate_json(headers: &HeaderMap) -> Representation {
+    let lines = headers.get_all(ACCEPT).iter().filter_map(|header| header.to_str().ok());
+    let mut parameters = lines.flat_map(|line| line.split([',', ';'])).map(str::trim);
+    if parameters.any(|it| it.eq_ignore_ascii_case("form=minimal")) {
+        Representation::Minimal
+    } else {
+        Representation::Json
     }
 }
 

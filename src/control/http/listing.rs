@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::access::{AuthorizedRequest, Requester};
 use super::conditional::Representation;
 use super::encoding::Base64;
-use super::response::GetResponse;
+use super::response::FoundJson;
 use super::{ApiError, AppState, Result, encoding, kv, request, response};
 
 /// A listing returns a partial page after this time, so that proxies do not time out.
@@ -57,7 +57,8 @@ pub(super) struct ListedKey<'a> {
     /// The key in base64.
     key_base64: Base64<'a>,
     #[serde(flatten)]
-    read: Option<Box<GetResponse<'a>>>,
+    #[cfg_attr(test, schemars(with = "Option<response::GetResponse<'static>>"))]
+    read: Option<Box<FoundJson<'a>>>,
 }
 
 impl ListedKey<'_> {
@@ -98,11 +99,12 @@ pub(super) async fn list(AuthorizedRequest { state, requester, uri, headers }: A
     };
     let ((listed, next), permit) =
         requester.budget(&state.response_memory).read(read, |(listed, _)| listed.bytes()).await?;
-    let clocks = listed.reads.iter().map(|read| response::vector_clock(&state.node, &read.context));
+    let representation = kv::negotiate_json(&headers);
+    let clocks = listed.reads.iter().map(|read| response::vector_clock_for(&state.node, read, representation));
     let clocks: Vec<_> = clocks.collect::<Result<_>>()?;
     let bytes = listed.bytes();
     let encode = move || {
-        let mut reads = listed.reads.iter().zip(clocks).map(|(read, clock)| Box::new(GetResponse::of(read, clock)));
+        let mut reads = listed.reads.iter().zip(clocks).map(|(read, clock)| Box::new(FoundJson::of(read, clock)));
         let keys = listed.keys.iter().map(|key| ListedKey { read: reads.next(), ..ListedKey::of(key) }).collect();
         encoding::encode_json(&ListResponse { keys, next: next.as_ref().map(Cursor::to_string) })
     };

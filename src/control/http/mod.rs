@@ -42,6 +42,7 @@ mod connections;
 #[cfg(test)]
 mod openapi;
 mod response;
+mod minimal;
 mod outline;
 mod encoding;
 mod error;

@@ -20,6 +20,7 @@ use super::conditional::{Representation, entity_tag, revision_tag};
 use super::decoded::DecodedValue;
 use super::encoding::{Base64, append_json, encode_json, offload_if_large};
 use super::fields::{FieldName, FieldValues, FieldsJson};
+use super::minimal::MinimalResponse;
 use super::outline::{MIN_DEFERRED_BYTES, Outline};
 use super::{CONTEXT, EXPIRES_AT, JSON, RAW, Result, context_header};
 use crate::node::NodeContext;
@@ -210,8 +211,35 @@ struct QuorumReportJson {
     saturated: bool,
 }
 
+/// A key that has been found, in either form of JSON.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub(super) enum FoundJson<'a> {
+    Full(GetResponse<'a>),
+    Minimal(MinimalResponse<'a>),
+}
+
+impl FoundJson<'_> {
+    /// Returns the full form if there is a [`vector_clock_for`] it.
+    pub(super) fn of(result: &ReadResult, vector_clock: Option<VectorClock>) -> FoundJson<'_> {
+        match vector_clock {
+            Some(vector_clock) => FoundJson::Full(GetResponse::of(result, vector_clock)),
+            None => FoundJson::Minimal(MinimalResponse::of(result)),
+        }
+    }
+}
+
+/// Returns the vector clock of a key, if its representation has one.
+pub(super) fn vector_clock_for(
+    node: &NodeContext,
+    result: &ReadResult,
+    representation: Representation,
+) -> Result<Option<VectorClock>> {
+    (representation == Representation::Json).then(|| vector_clock(node, &result.context)).transpose()
+}
+
 impl GetResponse<'_> {
-    pub(super) fn of(result: &ReadResult, vector_clock: VectorClock) -> GetResponse<'_> {
+    fn of(result: &ReadResult, vector_clock: VectorClock) -> GetResponse<'_> {
         GetResponse {
             found: true,
             fields: FieldsJson::of(result),
@@ -242,14 +270,15 @@ impl AbsentResponse<'_> {
 pub(super) fn get_size(result: &ReadResult, representation: Representation) -> usize {
     let value = latest(result).map(|sibling| &sibling.value);
     match representation {
+        Representation::Raw => value.map_or(0, Value::len),
         // A field appears twice, and JSON may escape a byte with six.
-        Representation::Json if result.has_fields() => {
+        _ if result.has_fields() => {
             result.siblings.iter().map(|sibling| sibling.bytes() * if sibling.field.is_some() { 8 } else { 3 }).sum()
         }
         // A hash also appears twice in base64.
-        Representation::Json if result.hash().is_some() => 9 * value.map_or(0, Value::len),
+        _ if result.hash().is_some() => 9 * value.map_or(0, Value::len),
         Representation::Json => base64_bytes(result.siblings.iter().map(|sibling| &sibling.value).chain(value)),
-        Representation::Raw => value.map_or(0, Value::len),
+        Representation::Minimal => base64_bytes(result.siblings.iter().map(|sibling| &sibling.value)),
     }
 }
 
@@ -258,16 +287,17 @@ pub(super) async fn get_json(
     node: &NodeContext,
     method: &Method,
     result: ReadResult,
+    representation: Representation,
     permit: Option<Reservation>,
 ) -> Result {
     if result.siblings.is_empty() {
         return not_found(&result);
     }
-    let mut bytes = get_size(&result, Representation::Json);
-    let vector_clock = vector_clock(node, &result.context)?;
+    let mut bytes = get_size(&result, representation);
+    let vector_clock = vector_clock_for(node, &result, representation)?;
     let context = result.context.clone();
     let quorum = result.quorum;
-    let tag = entity_tag(&context, unexpired_parts(&result), Representation::Json);
+    let tag = entity_tag(&context, unexpired_parts(&result), representation);
     let is_head = method == Method::HEAD;
     if is_head {
         let values = result.siblings.iter().chain(latest(&result)).map(|sibling| &sibling.value);
@@ -275,7 +305,7 @@ pub(super) async fn get_json(
     }
     let encode = move || {
         let values = result.siblings.iter().map(|sibling| sibling.value.bytes());
-        let outline = Outline::new(&GetResponse::of(&result, vector_clock), values);
+        let outline = Outline::new(&FoundJson::of(&result, vector_clock), values);
         (outline.len(), if is_head { Body::empty() } else { reserved_body(outline.into_body(), permit) })
     };
     let (length, body) = offload_if_large(bytes, encode).await;
@@ -287,11 +317,16 @@ pub(super) async fn get_json(
 }
 
 /// Appends the JSON body of the response to a GET. Appends nothing if it fails.
-pub(super) fn append_get(out: &mut Vec<u8>, node: &NodeContext, result: &ReadResult) -> Result<()> {
+pub(super) fn append_get(
+    out: &mut Vec<u8>,
+    node: &NodeContext,
+    result: &ReadResult,
+    representation: Representation,
+) -> Result<()> {
     if result.siblings.is_empty() {
         append_json(out, &AbsentResponse::of(result));
     } else {
-        append_json(out, &GetResponse::of(result, vector_clock(node, &result.context)?));
+        append_json(out, &FoundJson::of(result, vector_clock_for(node, result, representation)?));
     }
     Ok(())
 }
@@ -489,7 +524,7 @@ fn base64_bytes<'a>(values: impl Iterator<Item = &'a Value>) -> usize {
 
 /// Converts a context token to a vector clock, by summing the counters of each node's actors. A linearizable key
 /// has none.
-pub(super) fn vector_clock(node: &NodeContext, token: &[u8]) -> Result<VectorClock> {
+fn vector_clock(node: &NodeContext, token: &[u8]) -> Result<VectorClock> {
     if context_revision(token).is_some() {
         return Ok(VectorClock::new());
     }

@@ -57,7 +57,6 @@ export interface EntryJson extends FieldsJson {
   found: boolean
   context: string
   revision?: number | bigint
-  valueBase64?: string
   siblings?: {
     field?: string, counter?: string, valueBase64: string, lwwMillis: number, expiresAtMillis: number | null
   }[]
@@ -72,11 +71,14 @@ export interface WriteJson extends FieldsJson {
 }
 
 export function toEntry(key: string, json: EntryJson): Entry {
-  const puts = (json.siblings ?? []).filter(sibling => (sibling.field ?? sibling.counter) === undefined)
-  const latest = puts.toSorted((a, b) => b.lwwMillis - a.lwwMillis).find(put => put.valueBase64 === json.valueBase64)
-  // The value of a `=` key with fields is their encoding.
+  // The full form of the JSON, which nodes of 0.5.0 send, also has fields as siblings, or their encoding for a `=` key.
   const isHash = json.revision !== undefined && json.fields !== undefined
-  const value = latest && !isHash ? fromBase64(latest.valueBase64) : undefined
+  const puts = (json.siblings ?? []).filter(sibling => (sibling.field ?? sibling.counter) === undefined).map(put => ({
+    value: fromBase64(put.valueBase64), writtenAt: new Date(put.lwwMillis), expiresAt: toDate(put.expiresAtMillis),
+  }))
+  // Among values with the same timestamp, the last one wins.
+  const latest = puts.toSorted((a, b) => a.writtenAt.getTime() - b.writtenAt.getTime()).at(-1)
+  const value = isHash ? undefined : latest?.value
   const fields = toFields(json)
   return {
     key,
@@ -85,15 +87,13 @@ export function toEntry(key: string, json: EntryJson): Entry {
     get text() {
       return value && toText(value)
     },
-    siblings: (isHash ? [] : puts).map(put => ({
-      value: fromBase64(put.valueBase64), writtenAt: new Date(put.lwwMillis), expiresAt: toDate(put.expiresAtMillis),
-    })),
+    siblings: isHash ? [] : puts,
     fields,
     get rawFields() {
       return record(Object.entries(fields).map(([name, value]) => [name, toBytes(name, value)]))
     },
     counters: record(Object.entries(json.counters ?? {}).map(([name, count]) => [name, BigInt(count)])),
-    expiresAt: toDate(json.fieldsExpireAtMillis ?? latest?.expiresAtMillis),
+    expiresAt: toDate(json.fieldsExpireAtMillis) ?? latest?.expiresAt,
     context: json.context,
     revision: BigInt(json.revision ?? 0),
   }

@@ -2,7 +2,7 @@
 
 import http from 'node:http'
 import https from 'node:https'
-import { text } from 'node:stream/consumers'
+import { finished } from 'node:stream/promises'
 
 const DEFAULT_PORT = '7601'
 /** How long a health check may take, and for how long its result is reused, in milliseconds. */
@@ -70,7 +70,9 @@ export class Node {
     progress?.onHeaders()
     const date = Date.parse(response.headers.date ?? '')
     if (date) this.clockLead = date + 500 - Date.now()
-    const json = parse(await text(response))
+    const chunks: Buffer[] = []
+    await finished(response.on('data', (chunk: Buffer) => chunks.push(chunk)))
+    const json = parse(Buffer.concat(chunks).toString())
     return { status: response.statusCode ?? 0, json, retryAfter: response.headers['retry-after'] }
   }
 
@@ -96,8 +98,8 @@ export class Node {
 
 function parse(body: string): object | undefined {
   try {
-    // A reviver is slow, and only an integer of 16 digits or more needs one.
-    const json: unknown = JSON.parse(body, /\d{16}/.test(body) ? reviveBigint : undefined)
+    // A reviver is slow, and only an integer above 9 * 10^15 needs one.
+    const json: unknown = JSON.parse(body, /":\s*-?(9\d{15}|\d{17})/.test(body) ? reviveBigint : undefined)
     return json instanceof Object ? json : undefined
   } catch {
     return undefined

@@ -38,7 +38,7 @@ export class Transport {
   readonly timeout: number
   readonly writers = new Writers()
   readonly #nodes: Node[]
-  readonly #headers: Record<string, string> = {}
+  readonly #headers: Record<string, string> = { accept: 'application/json; form=minimal' }
   readonly #closed = new AbortController()
   readonly #queue = new Set<() => void>()
   #inFlight = 0

@@ -19,6 +19,38 @@ async fn fields_are_plain_json_and_a_repeated_add_counts_once() {
 }
 
 #[tokio::test]
+async fn minimal_json_has_each_value_once() {
+    let server = TestServer::start(None).await;
+    let minimal = [("accept", "application/json; form=minimal")];
+    let patch = r#"{"set": {"a": "1"}, "add": {"n": 2}}"#;
+    server.put_text("/kv/k", "value").await;
+    for key in ["/kv/k", "/kv/=k"] {
+        assert_eq!(server.send(Method::PATCH, key, &[("x-sloop-ttl", "1h")], patch).await.status, StatusCode::OK);
+    }
+    for key in ["k", "=k"] {
+        let full = server.get(&format!("/kv/{key}")).await;
+        let mut expected = full.json();
+        let members = expected.as_object_mut().unwrap();
+        members.retain(|name, _| !["valueBase64", "vectorClock", "level", "answeredBy"].contains(&name.as_str()));
+        let siblings = members["siblings"].as_array_mut().unwrap();
+        siblings.retain(|sibling| sibling["valueBase64"] == "dmFsdWU=");
+        for sibling in &mut *siblings {
+            sibling.as_object_mut().unwrap().remove("dot");
+        }
+        assert_eq!(siblings.len(), usize::from(key == "k"));
+        assert!(expected["fieldsExpireAtMillis"].is_u64());
+
+        let found = server.send(Method::GET, &format!("/kv/{key}"), &minimal, "").await;
+        assert_eq!(found.json(), expected);
+        assert_eq!(found.header("etag") == full.header("etag"), key == "=k");
+        let batch = server.send(Method::POST, "/batch/get", &minimal, json!({"keys": [key]}).to_string()).await;
+        assert_eq!(batch.json()["results"][0], expected);
+        let listing = server.send(Method::GET, &format!("/kv/?values=true&prefix={key}"), &minimal, "").await;
+        assert_eq!(listing.json()["keys"][0]["siblings"], expected["siblings"]);
+    }
+}
+
+#[tokio::test]
 async fn bad_patch_writes_nothing() {
     let server = TestServer::start(None).await;
     for (path, body, message) in [

@@ -31,6 +31,8 @@ import launcher  # noqa: E402
 START_SECONDS = 1_577_836_800
 EXPIRES_AT_MILLIS = 4_102_444_800_000  # 2100
 LARGE_REPEAT = 4_000
+# More than the 1,024 entries that a sorted set could have before cluster version 6.
+LARGE_SET_MEMBERS = 2_000
 OPTIONS = ["--cores", "1", "--memory", "96MiB", "--partitions", "16", "--cluster-secret", "open-sesame-for-all-nodes"]
 OPTIONS += ["--change-retention", "1h"]
 
@@ -167,13 +169,23 @@ class Writer:
         assert self.node.redis(f"ZADD {stage}/scores 2.5 ada -1 bob") == ":2"
         assert self.node.redis(f"SET {stage}/spliced {'s' * LARGE_REPEAT}") == "+OK"
         assert self.node.redis(f"APPEND {stage}/spliced tail") == f":{LARGE_REPEAT + 4}"
+        assert self.node.redis(f"RPUSH {stage}/list b c") == ":2"
+        assert self.node.redis(f"LPUSH {stage}/list a") == ":3"
+        assert self.node.redis(f"SADD {stage}/set ada bob ada") == ":2"
+        members = " ".join(f"{score} member{score}" for score in range(LARGE_SET_MEMBERS))
+        assert self.node.redis(f"ZADD {stage}/ranking {members}") == f":{LARGE_SET_MEMBERS}"
+        assert self.node.redis(f"ZADD {stage}/ranking 1500.5 late") == ":1"
         self.redis |= {
+            f"LRANGE {stage}/list 0 -1": "[a b c]",
+            f"SMISMEMBER {stage}/set ada bob eve": "[1 1 0]",
+            f"ZRANGE {stage}/ranking 1500 1502 WITHSCORES": "[member1500 1500 late 1500.5 member1501 1501]",
             f"GETRANGE {stage}/spliced {LARGE_REPEAT - 2} -1": "sstail",
             f"GET {stage}/string": "hello",
             f"HMGET {stage}/hash name year city visits": "[ada 1815 london 3]",
             f"ZRANGE {stage}/scores 0 -1 WITHSCORES": "[bob -1 ada 2.5]",
         }
-        self.written |= {f"=db0/{stage}/{name}" for name in ["string", "hash", "scores", "spliced"]}
+        names = ["string", "hash", "scores", "spliced", "list", "set", "ranking"]
+        self.written |= {f"=db0/{stage}/{name}" for name in names}
 
 
 def wait_for_metric(nodes, name, condition):

@@ -24,7 +24,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: restore
-      image: localhost/sloop:0.5.0
+      image: localhost/sloop:0.6.0
       command: [sleep, infinity]
       env:
         - {name: SLOOP_ADDR, value: "sloop:7600"}

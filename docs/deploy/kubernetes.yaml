@@ -102,7 +102,7 @@ spec:
                     app.kubernetes.io/component: node
       containers:
         - name: sloop
-          image: localhost/sloop:0.5.0
+          image: localhost/sloop:0.6.0
           args: [serve]
           env:
             - name: SLOOP_NAME
@@ -223,7 +223,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: backup
-              image: localhost/sloop:0.5.0
+              image: localhost/sloop:0.6.0
               args: [backup, create, /backups, --retain, "7"]
               env:
                 - {name: SLOOP_ADDR, value: "sloop:7600"}

@@ -52,7 +52,7 @@ from .errors import (
     Unavailable,
 )
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 __all__ = [
     "DEFAULT_PORT",

@@ -1,5 +1,6 @@
 //! `sloop wait`: polls a cluster until it reaches a given state.
 
+use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use argh::FromArgs;
@@ -9,7 +10,7 @@ use sloop_admin_api::cluster::{ClusterStatus, MemberState, MemberStatus};
 use sloop_admin_api::health::Goal;
 use tokio::time::{Instant, sleep};
 
-use super::command::{CliError, CommandOutput, block_on};
+use super::command::{CliError, CommandOutput, block_on, print_stderr};
 use super::http::{AdminClient, GET_TIMEOUT, POLL_INTERVAL, printable};
 use super::options::{AdminArgs, parse_choice, parse_duration_arg};
 
@@ -37,6 +38,9 @@ pub(super) struct Wait {
 }
 
 /// The values of `--for`.
+/// After this time, a user at a terminal learns what the command is waiting for.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(10);
+
 const GOALS: [(&str, Goal); 3] =
     [("ready", Goal::Ready), ("converged", Goal::Converged), ("no-transfers", Goal::NoTransfers)];
 
@@ -64,6 +68,7 @@ impl Wait {
 /// Polls until the goal is reached or the timeout expires. Returns the time waited and, after a timeout, the reason.
 async fn wait(goal: Goal, api: &AdminClient, timeout: Duration) -> Result<(Duration, Option<CliError>), CliError> {
     let started = Instant::now();
+    let mut must_explain = io::stderr().is_terminal();
     loop {
         let waited = started.elapsed();
         let left = timeout.saturating_sub(waited);
@@ -73,6 +78,10 @@ async fn wait(goal: Goal, api: &AdminClient, timeout: Duration) -> Result<(Durat
         };
         if unmet.is_none() || started.elapsed() >= timeout {
             return Ok((started.elapsed(), unmet));
+        }
+        if let Some(error) = unmet.filter(|_| must_explain && waited >= EXPLAIN_AFTER) {
+            print_stderr(&format!("sloop: still waiting: {}", error.message));
+            must_explain = false;
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -123,7 +123,10 @@ impl Findings {
         };
         let extra = Box::pin(find_keys(client, prefix, is_extra)).await?;
         for number in others {
-            print_stderr(&format!("sloop: note: database {number} gets no key from the source, so it is left alone"));
+            print_stderr(&format!(
+                "sloop: note: database {number} gets no key from the source, so its keys in the cluster are neither \
+                 compared nor deleted. If an earlier import has left them, run `sloop del --prefix =db{number}/`"
+            ));
         }
         Ok(extra)
     }

@@ -304,7 +304,8 @@ pub(super) async fn get_json(
         bytes = bytes.saturating_sub(base64_bytes(values.filter(|value| value.len() >= MIN_DEFERRED_BYTES)));
     }
     let encode = move || {
-        let values = result.siblings.iter().map(|sibling| sibling.value.bytes());
+        let is_shown = |sibling: &&Sibling| representation == Representation::Json || sibling.field.is_none();
+        let values = result.siblings.iter().filter(is_shown).map(|sibling| sibling.value.bytes());
         let outline = Outline::new(&FoundJson::of(&result, vector_clock), values);
         (outline.len(), if is_head { Body::empty() } else { reserved_body(outline.into_body(), permit) })
     };

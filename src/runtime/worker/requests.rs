@@ -238,6 +238,7 @@ impl Worker {
         }
         let ShardDriver { shard, engine, .. } = &self.parts.driver;
         if shard.is_queue_full(self.now.instant, engine.merkle_trees(), tenant, &request, &arrival) {
+            self.record_tenant(tenant);
             return self.refuse(id, Refusal::Queue);
         }
         if !self.try_charge(id, tenant, &request) {

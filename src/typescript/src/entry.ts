@@ -7,7 +7,7 @@ export interface Entry {
   key: string
   /** Whether the key has a value, a field or a counter. */
   found: boolean
-  /** The latest value of a put. */
+  /** The latest value of a put. It shares its memory with one of the `siblings`. */
   value: Buffer | undefined
   /** `value` as a string. */
   readonly text: string | undefined

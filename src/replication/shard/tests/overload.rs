@@ -48,6 +48,23 @@ fn excess_load_is_rejected_before_it_is_written() {
 }
 
 #[test]
+fn shard_says_in_advance_which_requests_its_queue_refuses() {
+    let mut harness = Harness::new();
+    harness.offer(800, 5 * RECORDS_PER_TICK);
+    let mut refusals = 0;
+    for _ in 0..5 * RECORDS_PER_TICK {
+        let request = put(&harness.requests.to_string(), "v");
+        let (now, trees) = (harness.now, MerkleTrees::default());
+        let arrival = Arrival::new(now, &request, Duration::ZERO);
+        let is_full = harness.shard.is_queue_full(now, &trees, harness.tenant, &request, &arrival);
+        let id = harness.request(request);
+        assert_eq!(harness.replies.remove(&id), is_full.then(|| Err(ServerError::overloaded(Refusal::Queue))));
+        refusals += usize::from(is_full);
+    }
+    assert!((1..5 * RECORDS_PER_TICK).contains(&refusals), "{refusals}");
+}
+
+#[test]
 fn lasting_overload_keeps_the_queue_short_but_a_later_burst_may_fill_it() {
     let mut harness = Harness::new();
     harness.offer(800, 5 * RECORDS_PER_TICK);

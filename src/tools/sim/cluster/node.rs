@@ -177,7 +177,7 @@ impl SimNode {
     /// Destroys the disk, so that the next process starts with an empty data directory.
     pub(crate) fn lose_disk(&mut self, env: &mut Env) {
         let empty = SimNode::new(self.index, &self.name, self.cores, env);
-        *self = SimNode { pid: self.pid, is_removed: self.is_removed, ..empty };
+        *self = SimNode { pid: self.pid, is_removed: self.is_removed, max_version: self.max_version, ..empty };
     }
 
     /// Sets the number of cores for the next process, which then cannot reuse the actors of the last one.

@@ -164,8 +164,10 @@ impl Batch {
 
         let bytes = total_size(&results);
         let fitting_keys = results.len() * (MAX_CHUNK_BYTES / 2) / bytes.max(1);
-        self.chunk_keys = fitting_keys.min(results.len() * 2).clamp(1, MAX_CHUNK_KEYS);
         let is_first = self.done == 0;
+        // Each chunk costs a round of wake-ups. But keys that do not fit are read again, so later chunks grow slowly.
+        let max_keys = if is_first { MAX_CHUNK_KEYS } else { MAX_CHUNK_KEYS.min(results.len() * 2) };
+        self.chunk_keys = fitting_keys.clamp(1, max_keys);
         self.done += results.len();
         let is_last = self.done == self.keys.len();
         let (state, representation) = (Arc::clone(&self.state), self.representation);

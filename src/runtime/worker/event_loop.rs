@@ -312,7 +312,7 @@ impl<B: Backend> EventLoop<B> {
             self.heartbeats.set_voting(self.id, worker.parts.driver.shard.voting());
             self.heartbeats.set_links(self.id, worker.links.states());
             for connection in connections.iter() {
-                connection.on_tick(worker.is_busy());
+                worker.tick_connection(connection);
             }
             if worker.instant().since(*swept_at) >= SWEEP_INTERVAL {
                 *swept_at = worker.instant();

@@ -359,7 +359,19 @@ impl Worker {
         } else {
             connection.respond_to_client(tag, response)
         };
-        self.on_buffered(connection, bytes);
+        if connection.is_shed() && !connection.has_response_backlog() {
+            self.response_memory.charge(connection.account, bytes);
+        } else {
+            self.on_buffered(connection, bytes);
+        }
+    }
+
+    /// Lets a connection catch up with the input and the responses that [shedding](Connection::on_shed) has put off.
+    pub(super) fn tick_connection(&mut self, connection: &Rc<Connection>) {
+        if connection.is_shed() {
+            self.mark_dirty(connection);
+        }
+        connection.on_tick(self.is_busy());
     }
 
     /// Charges the bytes that a connection has buffered, and sends them at the end of the iteration.

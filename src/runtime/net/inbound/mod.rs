@@ -133,7 +133,7 @@ pub struct Connection {
     client_status: RefCell<ClientStatus>,
     /// Whether reading is paused until memory is available (backpressure).
     is_paused: Cell<bool>,
-    /// Number of ticks for which the socket is read only at ticks, because a request has been shed.
+    /// Number of ticks for which the socket is read and written only at ticks, because a request has been shed.
     shedding_ticks: Cell<u8>,
     is_scheduled: Cell<bool>,
     ready_queue: Rc<ReadyQueue<Connection>>,
@@ -269,9 +269,9 @@ impl Connection {
         }
     }
 
-    /// Records that a request was refused for lack of capacity. Until that stops, the socket is read once per tick.
-    /// Most of the cost of a refusal is in the system calls, which are then shared by all requests of a tick. Those
-    /// that are not refused would have waited in a queue anyway.
+    /// Records that a request was refused for lack of capacity. Until that stops, the socket is read and written once
+    /// per tick. Much of the cost of a refusal is in the system calls, which are then shared by all requests of a tick.
+    /// Those that are not refused would have waited in a queue anyway.
     #[inline]
     pub fn on_shed(&self) {
         // A tick sheds the requests that have waited too long just before it reaches the connections.

@@ -143,7 +143,7 @@ fn expected_responses_count_against_read_quota() {
 }
 
 #[test]
-fn connection_is_read_once_per_tick_while_its_requests_are_shed() {
+fn connection_is_served_once_per_tick_while_its_requests_are_shed() {
     let mut node = TestWorker::with_request_memory(REQUEST_MEMORY);
     let mut client = node.client();
     // No fetch completes, so the gets fill the memory for requests.
@@ -154,11 +154,14 @@ fn connection_is_read_once_per_tick_while_its_requests_are_shed() {
     for is_shedding in [true, true, false] {
         client.send(pings(101..=101));
         wait_for_requests(&node);
-        assert_eq!(node.run_once().requests, usize::from(!is_shedding));
+        let stats = node.run_once();
+        assert_eq!([stats.requests, stats.connections_flushed], [usize::from(!is_shedding); 2]);
         for connection in node.connections.iter() {
-            connection.on_tick(true);
+            node.worker.tick_connection(connection);
         }
-        assert_eq!(node.run_once().requests, usize::from(is_shedding));
+        let stats = node.run_once();
+        assert_eq!([stats.requests, stats.connections_flushed], [usize::from(is_shedding); 2]);
+        assert!(node.connections.iter().all(|connection| !connection.has_unsent_responses()));
     }
 }
 

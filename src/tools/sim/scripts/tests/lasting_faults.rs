@@ -153,9 +153,9 @@ fn finalizing_an_upgrade_frees_a_change_beside_a_cut_link() {
          > wait until spare1 is at read
          > cut spare1 from replica1
          > wait 15s
-         > step at spare1 -> read
+         > step at spare1 -> gather
          {restarts}
-         > step at spare1 -> read
+         > step at spare1 -> gather
          > admin finalize at replica2
          > wait 15s
          > step at spare1 -> no change

@@ -177,7 +177,7 @@ class Writer:
         assert self.node.redis(f"ZADD {stage}/ranking 1500.5 late") == ":1"
         self.redis |= {
             f"LRANGE {stage}/list 0 -1": "[a b c]",
-            f"SMISMEMBER {stage}/set ada bob eve": "[1 1 0]",
+            f"SMISMEMBER {stage}/set ada bob eve": "[:1 :1 :0]",
             f"ZRANGE {stage}/ranking 1500 1502 WITHSCORES": "[member1500 1500 late 1500.5 member1501 1501]",
             f"GETRANGE {stage}/spliced {LARGE_REPEAT - 2} -1": "sstail",
             f"GET {stage}/string": "hello",

@@ -25,7 +25,7 @@ const CHECKSUMS: &[(&str, u32)] = &[
     ("0.3.0", 0xb07c5bff),
     ("0.4.0", 0x38ff64c2),
     ("0.5.0", 0x3eb9a003),
-    ("0.6.0", 0x648d6ca4),
+    ("0.6.0", 0x406b8366),
 ];
 
 /// The contents of `expected.json`.

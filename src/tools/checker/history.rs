@@ -48,12 +48,15 @@ pub struct Timeline {
     /// The most by which the value of a linearizable key expires early, if that is less than `clock_error`. The default
     /// is 2 s, which holds while only a minority of the clocks is wrong.
     pub lease_error: Duration,
+    /// How long the nodes remember that a key has expired. The default is forever.
+    pub tombstone_grace: Duration,
 }
 
 impl Default for Timeline {
     fn default() -> Timeline {
         let accuracy = Duration::from_secs(2);
-        Timeline { quiescent: BTreeSet::new(), clock_error: accuracy, lease_error: accuracy }
+        let tombstone_grace = Duration::MAX;
+        Timeline { quiescent: BTreeSet::new(), clock_error: accuracy, lease_error: accuracy, tombstone_grace }
     }
 }
 

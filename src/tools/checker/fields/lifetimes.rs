@@ -172,8 +172,11 @@ impl<'a> Lifetimes<'a> {
             other.expiry.1 < read.start || (is_undone_clear && overwritten_at.is_none())
         });
         let is_seen = |write: &Write<'_>| write.operation.id == last.operation.id || is_before(&&write);
+        // An attempt that arrives once the expired key has been collected has no TTL but its own.
+        let collected_at = earliest_end + self.timeline.tombstone_grace;
         let is_covered = |write: &Write<'_>| {
-            let is_left_to_it = is_over && overwritten_at.is_none_or(|time| write.settled_at < time);
+            let meets_ttl = is_lifetime(write) || write.settled_at.min(read.end) < collected_at;
+            let is_left_to_it = is_over && meets_ttl && overwritten_at.is_none_or(|time| write.settled_at < time);
             write.cutoff < earliest_end && (is_seen(write) || is_left_to_it)
         };
         // The adds that the TTL has seen are gone, even if others keep their counter alive.

@@ -255,4 +255,23 @@ mod tests {
         assert_eq!(verdicts(r#""keyTtlMs":5000"#, 19), expired);
         assert_eq!(verdicts(r#""clearTtl":true"#, 40), alive);
     }
+
+    #[test]
+    fn retry_outlives_a_ttl_only_once_the_key_may_be_collected() {
+        let verdict = |retried: bool, grace_secs| {
+            let text = r#"{"sloop":"history","format":3}
+                {"at":1000000,"op":[1,1],"begin":"patch","key":"k","patch":{"set":{"a":"1"}}}
+                {"at":2000000,"op":[1,1],"end":"written","retried":RETRIED,LEVEL}
+                {"at":3000000,"op":[1,2],"begin":"patch","key":"k","patch":{"keyTtlMs":20000}}
+                {"at":4000000,"op":[1,2],"end":"written",LEVEL}
+                {"at":40000000,"op":[1,3],"begin":"read","key":"k"}
+                {"at":40000000,"op":[1,3],"end":"read","versions":[{"field":"a","value":"1"}],LEVEL}"#
+                .replace("LEVEL", r#""level":{"n":3,"quorum":2,"replicas":2}"#)
+                .replace("RETRIED", &retried.to_string());
+            let mut history = jsonl::read("test", (text + "\n").as_bytes()).unwrap();
+            history.timeline.tombstone_grace = std::time::Duration::from_secs(grace_secs);
+            Vec::from_iter(crate::check(&history).iter().map(|violation| violation.kind.name())).concat()
+        };
+        assert_eq!([verdict(true, 19), verdict(true, 20), verdict(false, 1)], ["", "expired", "expired"]);
+    }
 }

@@ -48,12 +48,9 @@ pub(super) struct Checker {
 impl Checker {
     pub(super) fn new(config: &RunConfig) -> Checker {
         let model = Model::new(config);
-        Checker {
-            history: History::new(model.ring, assumptions::clock_error(config)),
-            model,
-            invariants: invariants::all(),
-            violation: None,
-        }
+        let mut history = History::new(model.ring, assumptions::clock_error(config));
+        history.timeline.tombstone_grace = config.tombstone_grace;
+        Checker { history, model, invariants: invariants::all(), violation: None }
     }
 
     /// Records that a node's clock has jumped or drifts. Leases are guaranteed only while such nodes are a minority.

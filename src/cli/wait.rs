@@ -37,10 +37,10 @@ pub(super) struct Wait {
     json: bool,
 }
 
-/// The values of `--for`.
 /// After this time, a user at a terminal learns what the command is waiting for.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(10);
 
+/// The values of `--for`.
 const GOALS: [(&str, Goal); 3] =
     [("ready", Goal::Ready), ("converged", Goal::Converged), ("no-transfers", Goal::NoTransfers)];
 

@@ -136,8 +136,7 @@ fn negotiate(headers: &HeaderMap) -> Representation {
 
 /// Picks the form of JSON. Nodes of 0.5.0 ignore the parameter, so a client must also understand the full form.
 pub(super) fn negotiate_json(headers: &HeaderMap) -> Representation {
-    let lines = headers.get_all(ACCEPT).iter().filter_map(|header| header.to_str().ok());
-    let mut parameters = lines.flat_map(|line| line.split([',', ';'])).map(str::trim);
+    let mut parameters = find_range(headers, "application/json").into_iter().flat_map(|(_, parameters)| parameters);
     if parameters.any(|it| it.eq_ignore_ascii_case("form=minimal")) {
         Representation::Minimal
     } else {
@@ -154,12 +153,18 @@ struct Preference {
 
 /// Returns the preference that `Accept` gives to exactly this media range, or `None` if it is not listed.
 fn preference(headers: &HeaderMap, range: &str) -> Option<Preference> {
+    let (index, mut parameters) = find_range(headers, range)?;
+    let quality = parameters.find_map(|it| it.strip_prefix("q=")?.parse().ok()).unwrap_or(1.0);
+    Some(Preference { quality, position: Reverse(index) })
+}
+
+/// Returns the position of exactly this media range in `Accept`, and its parameters.
+fn find_range<'a>(headers: &'a HeaderMap, range: &str) -> Option<(usize, impl Iterator<Item = &'a str> + use<'a>)> {
     let lines = headers.get_all(ACCEPT).iter().filter_map(|header| header.to_str().ok());
     for (index, item) in lines.flat_map(|line| line.split(',')).enumerate() {
         let mut parts = item.split(';').map(str::trim);
         if parts.next().is_some_and(|listed| listed.eq_ignore_ascii_case(range)) {
-            let quality = parts.find_map(|part| part.strip_prefix("q=")?.parse().ok()).unwrap_or(1.0);
-            return Some(Preference { quality, position: Reverse(index) });
+            return Some((index, parts));
         }
     }
     None

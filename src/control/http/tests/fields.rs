@@ -24,6 +24,8 @@ async fn minimal_json_has_each_value_once() {
     let minimal = [("accept", "application/json; form=minimal")];
     let patch = r#"{"set": {"a": "1"}, "add": {"n": 2}}"#;
     server.put_text("/kv/k", "value").await;
+    let misplaced = [("accept", "application/json, text/html; form=minimal; q=0.5")];
+    assert_eq!(server.send(Method::GET, "/kv/k", &misplaced, "").await.json()["valueBase64"], "dmFsdWU=");
     for key in ["/kv/k", "/kv/=k"] {
         assert_eq!(server.send(Method::PATCH, key, &[("x-sloop-ttl", "1h")], patch).await.status, StatusCode::OK);
     }

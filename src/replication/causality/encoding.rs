@@ -522,7 +522,7 @@ fn get_version(from: &mut Reader) -> Result<Version> {
     })
 }
 
-fn get_extras(from: &mut Reader, flags: u8, written_at: WallTime) -> Result<Option<Box<VersionExtras>>> {
+fn get_extras(from: &mut Reader, flags: u8, written_at: WallTime) -> Result<Option<Arc<VersionExtras>>> {
     let expires_at = if flags & HAS_EXPIRY == 0 { None } else { Some(WallTime(from.varint("expires at")?)) };
     let operation = if flags & HAS_OPERATION == 0 { None } else { Some(get_operation(from)?) };
     let count = if flags & HAS_REPLACED == 0 { 0 } else { from.u8("replaced operations")? };

@@ -43,7 +43,6 @@ impl VersionSet {
 
     /// Returns the memory that the fields take beyond [`VersionSet::bytes`]. Each has three allocations.
     pub fn field_overhead_bytes(&self) -> usize {
-        let fields = self.versions.iter().filter(|version| version.is_of_fields()).count();
-        fields * (size_of::<Version>() + size_of::<VersionExtras>())
+        self.versions.fields() * (size_of::<Version>() + size_of::<VersionExtras>())
     }
 }

@@ -158,7 +158,7 @@ impl Register {
     ) -> VersionSet {
         let dot = Dot { actor: self.ballot.proposer, counter };
         let extras = VersionExtras { expires_at, kind: Kind::Register(Box::new(self)), ..VersionExtras::default() };
-        let version = Version { dot, value, written_at, logical_time: 0, extras: Some(Box::new(extras)) };
+        let version = Version { dot, value, written_at, logical_time: 0, extras: Some(Arc::new(extras)) };
         let history = CausalHistory::from_iter([DotRange::up_to(dot)]);
         VersionSet { history, versions: SmallVec::inline([version]).into(), omitted_bytes: 0 }
     }
@@ -184,7 +184,7 @@ impl VersionSet {
     pub fn with_voter(mut self: Arc<Self>, voter: NodeId) -> Arc<VersionSet> {
         let checksum = self.versions.known_checksum();
         let extras = Arc::make_mut(&mut self).versions.first_mut().and_then(|version| version.extras.as_mut());
-        if let Some(Kind::Register(register)) = extras.map(|extras| &mut extras.kind) {
+        if let Some(Kind::Register(register)) = extras.map(|extras| &mut Arc::make_mut(extras).kind) {
             register.voter = Some(voter);
         }
         self.versions.set_checksum(checksum);

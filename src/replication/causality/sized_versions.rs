@@ -1,4 +1,4 @@
-//! A list of versions that remembers its size, and the checksum of a register's value.
+//! A list of versions that remembers its size, its number of fields, and the checksum of a register's value.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -17,6 +17,8 @@ pub(super) struct SizedVersions {
     versions: SmallVec<Version, 1>,
     /// The result of [`SizedVersions::bytes`], or 0 if it is unknown. It is atomic because threads share version sets.
     bytes: AtomicUsize,
+    /// The result of [`SizedVersions::fields`] plus one, or 0 if it is unknown.
+    fields: AtomicUsize,
     /// The result of [`SizedVersions::checksum`], or 0 if it is unknown.
     checksum: AtomicU64,
 }
@@ -26,9 +28,15 @@ impl SizedVersions {
     #[inline]
     pub(super) fn bytes(&self) -> usize {
         match self.bytes.load(Relaxed) {
-            0 => self.measure(),
+            0 => self.measure().0,
             bytes => bytes,
         }
+    }
+
+    /// Returns the number of versions that are [parts of the key's fields](Version::is_of_fields).
+    #[inline]
+    pub(super) fn fields(&self) -> usize {
+        self.fields.load(Relaxed).checked_sub(1).unwrap_or_else(|| self.measure().1)
     }
 
     /// Returns the checksum of the first value.
@@ -50,17 +58,24 @@ impl SizedVersions {
         self.checksum.store(checksum, Relaxed);
     }
 
-    fn measure(&self) -> usize {
-        let bytes = self.versions.iter().map(Version::bytes).sum();
+    /// Computes and remembers the size and the number of fields.
+    fn measure(&self) -> (usize, usize) {
+        let mut bytes = 0;
+        let mut fields = 0;
+        for version in &self.versions {
+            bytes += version.bytes();
+            fields += usize::from(version.is_of_fields());
+        }
         self.bytes.store(bytes, Relaxed);
-        bytes
+        self.fields.store(fields + 1, Relaxed);
+        (bytes, fields)
     }
 }
 
 impl From<SmallVec<Version, 1>> for SizedVersions {
     #[inline]
     fn from(versions: SmallVec<Version, 1>) -> SizedVersions {
-        SizedVersions { versions, bytes: AtomicUsize::new(0), checksum: AtomicU64::new(0) }
+        SizedVersions { versions, bytes: AtomicUsize::new(0), fields: AtomicUsize::new(0), checksum: AtomicU64::new(0) }
     }
 }
 
@@ -77,6 +92,7 @@ impl DerefMut for SizedVersions {
     #[inline]
     fn deref_mut(&mut self) -> &mut Self::Target {
         *self.bytes.get_mut() = 0;
+        *self.fields.get_mut() = 0;
         *self.checksum.get_mut() = 0;
         &mut self.versions
     }
@@ -118,6 +134,7 @@ mod tests {
     use sloop_wire::types::{Dot, Value, WallTime};
 
     use super::*;
+    use crate::causality::Kind;
 
     #[test]
     fn checksum_follows_changes() {
@@ -127,6 +144,15 @@ mod tests {
         assert_eq!([list.checksum(), list.clone().known_checksum()], [xxh3_64(b"old"); 2]);
         list[0].value = Value::new("new").ok();
         assert_eq!(list.checksum(), xxh3_64(b"new"));
+    }
+
+    #[test]
+    fn number_of_fields_follows_changes() {
+        let field = Version::draft(Kind::Field("name".into()), None, WallTime(0));
+        let mut list = SizedVersions::default();
+        assert_eq!(list.fields(), 0);
+        list.extend([field.clone(), Version { extras: None, ..field }]);
+        assert_eq!([list.fields(), list.clone().fields()], [1, 1]);
     }
 
     #[test]

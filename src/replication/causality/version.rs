@@ -1,5 +1,7 @@
 //! One version of a key.
 
+use std::sync::Arc;
+
 use sloop_wire::message::{Expiry, WriteMode, write_digest};
 use sloop_wire::types::{Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
@@ -18,8 +20,9 @@ pub struct Version {
     /// A Lamport time, higher than that of every version that the writer had seen. A register has the counter of its
     /// [parent](super::VersionSet::with_parent) here instead.
     pub logical_time: u64,
-    /// Rarely used attributes, boxed to keep the version small. `None` if all are empty.
-    pub extras: Option<Box<VersionExtras>>,
+    /// Rarely used attributes, or `None` if all are empty. Copies of the version share them, so a patch allocates
+    /// nothing for the fields that it keeps.
+    pub extras: Option<Arc<VersionExtras>>,
 }
 
 /// The rarely used attributes of a [`Version`].
@@ -59,7 +62,7 @@ pub struct OperationHash(pub u64);
 impl Version {
     /// Creates a part of a key's fields, which has yet to get its dot and logical time.
     pub(super) fn draft(kind: Kind, value: Option<Value>, written_at: WallTime) -> Version {
-        let extras = Some(Box::new(VersionExtras { kind, ..VersionExtras::default() }));
+        let extras = Some(Arc::new(VersionExtras { kind, ..VersionExtras::default() }));
         Version { dot: Dot::NONE, value, written_at, logical_time: 0, extras }
     }
 
@@ -114,9 +117,9 @@ impl Version {
 }
 
 impl VersionExtras {
-    /// Boxes the attributes, or returns `None` if all are empty.
+    /// Moves the attributes to the heap, or returns `None` if all are empty.
     #[inline(always)]
-    pub fn boxed(self) -> Option<Box<VersionExtras>> {
+    pub fn boxed(self) -> Option<Arc<VersionExtras>> {
         let VersionExtras { expires_at, operation, is_retry, replicas_read, replaced, kind } = &self;
         let is_used = !matches!(kind, Kind::Plain)
             || operation.is_some()
@@ -124,7 +127,7 @@ impl VersionExtras {
             || *is_retry
             || *replicas_read > 0
             || !replaced.is_empty();
-        is_used.then(|| Box::new(self))
+        is_used.then(|| Arc::new(self))
     }
 }
 

@@ -75,10 +75,12 @@ impl VersionSet {
         {
             return Err(InvalidVersionSet::RegisterWithSiblings(version.dot));
         }
-        match versions.iter().find(|version| is_replaced(&history, version)) {
-            Some(version) => Err(InvalidVersionSet::Replaced(version.dot)),
-            None => Ok(VersionSet { history, versions: versions.into(), omitted_bytes: 0 }),
+        if !history.replaced().is_empty()
+            && let Some(version) = versions.iter().find(|version| is_replaced(&history, version))
+        {
+            return Err(InvalidVersionSet::Replaced(version.dot));
         }
+        Ok(VersionSet { history, versions: versions.into(), omitted_bytes: 0 })
     }
 
     /// Builds a version set without checking its invariants, to test the code that detects violations.

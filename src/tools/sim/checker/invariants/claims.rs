@@ -78,7 +78,7 @@ mod tests {
         let id = OperationId::new("http1").unwrap();
         let accepts = |claims: &mut Claims, actor| {
             let extras = VersionExtras { operation: Some(Operation::new(id.clone(), 7)), ..VersionExtras::default() };
-            let receipt = Version { extras: Some(Box::new(extras)), ..version(dot(actor, 1), None) };
+            let receipt = Version { extras: extras.boxed(), ..version(dot(actor, 1), None) };
             let versions = version_set(&[(actor, 1)], &[&receipt]);
             let append = append_merge(&versions, &versions);
             let appended = Observation::Appended { node: 0, append: &append, view: fixture.view(), is_new: true };

@@ -160,8 +160,9 @@ impl Operator {
         if self.pending.is_none() {
             self.next_command(cluster);
         }
-        // So can a cancellation, for as long as the change is in progress.
-        let may_be_cancelled = !cluster.is_injecting_faults && cluster.is_changing();
+        // So can a cancellation, for as long as the change is in progress. A node that is starting may resume one.
+        let is_starting = cluster.nodes.iter().any(|node| node.is_running() && node.view().is_none());
+        let may_be_cancelled = !cluster.is_injecting_faults && (is_starting || cluster.is_changing());
         if !self.is_done() || self.pending.is_some() || may_be_cancelled {
             self.is_poll_scheduled = true;
             cluster.env.schedule(POLL_INTERVAL, Event::World(WorldEvent::Operate));

@@ -18,7 +18,7 @@ const MAX_LATENCY: Duration = Duration::from_millis(20);
 /// Time within which all nodes know of a slow one.
 const DETECTION_TIME: Duration = Duration::from_secs(5);
 
-/// The same for faults that only some samples show: packet loss, and slow loads on a core that has few.
+/// The same for faults that only some samples show: packet loss, and slow loads or stalls on a quiet core.
 const RANDOM_DETECTION_TIME: Duration = Duration::from_secs(20);
 
 /// Time within which a node that has recovered gets its work back.
@@ -109,11 +109,9 @@ impl Phase<'_> {
             self.serve(Duration::from_micros(1_000_000 - self.world.cluster.env.now.0 % 1_000_000), false)?;
         }
         self.serve_with_flaps(DETECTION_TIME, false)?;
-        if matches!(self.fault, Fault::PacketLoss | Fault::Reads) {
-            let until = self.world.cluster.env.now + (RANDOM_DETECTION_TIME - DETECTION_TIME);
-            while self.check_demotions().is_err() && self.world.cluster.env.now < until {
-                self.serve(FLAP_TIME / 2, false)?;
-            }
+        let until = self.world.cluster.env.now + (RANDOM_DETECTION_TIME - DETECTION_TIME);
+        while self.may_have_too_few_samples() && self.check_demotions().is_err() && self.world.cluster.env.now < until {
+            self.serve(FLAP_TIME / 2, false)?;
         }
         self.check_demotions()?;
         self.serve(FLAP_TIME / 2, false)?;
@@ -134,6 +132,18 @@ impl Phase<'_> {
         self.serve(FLAP_TIME / 2, false)?;
         self.world.faults().end_all();
         Ok(())
+    }
+
+    /// Returns whether the fault may not have shown itself to a blamed node for all of [`DETECTION_TIME`]. A stall
+    /// shows only if the node writes during it.
+    fn may_have_too_few_samples(&self) -> bool {
+        let Cluster { env, nodes, .. } = &self.world.cluster;
+        let stalls = |node: NodeIndex| nodes[node].store.stalled_seconds.range(..env.now.0 / 1_000_000).count() as u64;
+        match self.fault {
+            Fault::PacketLoss | Fault::Reads => true,
+            Fault::StallingLog => self.blamed.iter().any(|node| stalls(*node) < DETECTION_TIME.as_secs()),
+            _ => false,
+        }
     }
 
     fn set_fault(&mut self, is_on: bool) {

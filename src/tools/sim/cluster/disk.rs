@@ -44,6 +44,8 @@ pub(crate) struct SimStorage {
     pub fsync_delay: Duration,
     /// Additional latency of the fsyncs that start in this first part of a second.
     pub fsync_stall: Duration,
+    /// The seconds in which such a stall has held up a WAL write.
+    pub stalled_seconds: BTreeSet<u64>,
     /// Whether the I/O threads hang, so that reads, scans and flushes do not complete.
     pub is_hung: bool,
     /// Whether reads of the running process fail with `EIO`.
@@ -165,10 +167,21 @@ impl SimStorage {
         self.corrupt_keys.iter().map(|key| ring.partition(key)).collect()
     }
 
+    fn is_stalled(&self, env: &Env) -> bool {
+        Duration::from_micros(env.now.0 % 1_000_000) < self.fsync_stall
+    }
+
+    /// Returns the latency of a WAL write that starts now, and records whether it stalls.
+    pub(crate) fn start_wal_write(&mut self, env: &mut Env) -> Duration {
+        if self.is_stalled(env) {
+            self.stalled_seconds.insert(env.now.0 / 1_000_000);
+        }
+        self.fsync_latency(env)
+    }
+
     pub(crate) fn fsync_latency(&self, env: &mut Env) -> Duration {
         let latency = env.config.fsync_latency;
-        let is_stalled = Duration::from_micros(env.now.0 % 1_000_000) < self.fsync_stall;
-        let stall = if is_stalled { self.fsync_stall } else { Duration::ZERO };
+        let stall = if self.is_stalled(env) { self.fsync_stall } else { Duration::ZERO };
         stall + env.rng.duration(latency, 2 * latency) + env.rng.duration(self.fsync_delay / 2, self.fsync_delay)
     }
 

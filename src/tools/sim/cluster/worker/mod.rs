@@ -640,7 +640,7 @@ impl SimWorker {
             store.wal.write(&write);
             self.last_segment = Some(write.segment);
             let is_durable = !std::mem::take(&mut self.fail_next_write);
-            let latency = store.fsync_latency(env);
+            let latency = store.start_wal_write(env);
             env.schedule(latency, Event::Core(self.addr, CoreEvent::Written { is_durable }));
             self.writing = Some(write);
         }

@@ -368,8 +368,7 @@ fn new_cursor(view: &View) -> ChangeCursor {
     }
 }
 
-/// Adds the data directories that have joined since the cursor was returned, and marks those that are gone as lost. An
-/// entry that is newer than the view stays as it is.
+/// Adds the data directories that have joined since the cursor was returned, and marks those that are gone as lost.
 fn update_members(cursor: &mut ChangeCursor, view: &View) {
     let unread = MemberPosition::new(0, ReadState::At(LogPosition::default()));
     // A cursor of cluster version 4 does not say which logs it has skipped.
@@ -377,6 +376,13 @@ fn update_members(cursor: &mut ChangeCursor, view: &View) {
     if cursor.skipped > 0 && !cursor.members.values().any(is_known) {
         for member in cursor.members.values_mut() {
             member.is_skipped = true;
+        }
+    }
+    // A view that is older than the cursor may lack most replicas.
+    if cursor.layout <= view.oldest_layout() {
+        forget_unknown_members(cursor, view);
+        if !cursor.members.values().any(is_known) {
+            cursor.skipped = 0;
         }
     }
     let mut has_new_loss = false;
@@ -400,6 +406,26 @@ fn update_members(cursor: &mut ChangeCursor, view: &View) {
     // A layout with fewer replicas may have come and gone since the last page.
     let missed = view.outgrown.iter().filter(|(_, last)| cursor.layout.is_some_and(|layout| layout <= **last));
     cursor.replicas = missed.map(|(replicas, _)| *replicas).fold(cursor.replicas.min(view.fewest_replicas()), u8::min);
+}
+
+/// Stops reading the logs of nodes whose join the view lacks, unless a proof relies on them.
+///
+/// A node can coordinate a page and die before any member has heard of it. Nobody can remove it then, so no later page
+/// would be complete. If the view is only behind, another coordinator reads the node's log again from its start.
+fn forget_unknown_members(cursor: &mut ChangeCursor, view: &View) {
+    let has_proof = cursor.barrier.is_some_and(|barrier| barrier.proof.is_some());
+    cursor.members.retain(|node, member| {
+        if member.state == ReadState::Finished || (member.is_witness && has_proof) {
+            return true;
+        }
+        let Some(record) = view.record(*node) else { return false };
+        // The node has taken the name of a removed one.
+        if member.generation > record.generation && record.standing == Standing::Removed {
+            let removed = MemberPosition::new(record.generation, ReadState::Finished);
+            *member = MemberPosition { is_lost: member.is_lost, is_skipped: member.is_skipped, ..removed };
+        }
+        true
+    });
 }
 
 /// Records that the consumer has missed a part of a log, on which its proof may have relied.
@@ -435,7 +461,45 @@ fn is_dead_replica(view: &View, node: NodeId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::changes::{Barrier, Proof};
     use crate::ring::{NodeRecord, ReplicationConfig};
+
+    #[test]
+    fn unknown_node_is_forgotten_unless_a_proof_needs_it_or_the_view_is_older() {
+        let [view, ..] = View::three_nodes(ReplicationConfig::default());
+        let node = NodeId::from_name("unknown");
+        let is_kept = |mut cursor: ChangeCursor, member| {
+            cursor.members.insert(node, member);
+            update_members(&mut cursor, &view);
+            cursor.members.contains_key(&node)
+        };
+        let read = MemberPosition::new(0, ReadState::At(LogPosition::default()));
+        let witness = MemberPosition { is_witness: true, ..read };
+        for member in [read, witness, MemberPosition { is_lost: true, ..read }] {
+            assert!(!is_kept(new_cursor(&view), member), "{member:?}");
+        }
+        let proof = Some(Proof { has_no_gap: true, is_total: false, layout: None });
+        let barrier = Some(Barrier { id: 1, polls: 1, is_stale: false, proof });
+        assert!(is_kept(ChangeCursor { barrier, ..new_cursor(&view) }, witness));
+        assert!(is_kept(ChangeCursor { layout: Some(u64::MAX), ..new_cursor(&view) }, read));
+        assert!(is_kept(new_cursor(&view), MemberPosition::new(0, ReadState::Finished)));
+    }
+
+    #[test]
+    fn unknown_successor_of_a_removed_node_is_read_again_once_it_is_known() {
+        let [mut view, ..] = View::three_nodes(ReplicationConfig::default());
+        let node = NodeId::from_name("removed");
+        let unread = MemberPosition::new(1, ReadState::At(LogPosition::default()));
+        let mut cursor = new_cursor(&view);
+        cursor.members.insert(node, unread);
+        for (generation, standing, expected) in
+            [(0, Standing::Removed, MemberPosition::new(0, ReadState::Finished)), (1, Standing::Active, unread)]
+        {
+            view.records = [NodeRecord { node, generation, standing, abandonment: None }].into();
+            update_members(&mut cursor, &view);
+            assert_eq!(cursor.members[&node], expected);
+        }
+    }
 
     /// Random runs rarely need these logs, because the other replicas of a key report it too.
     #[test]

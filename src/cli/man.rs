@@ -9,7 +9,7 @@ use crate::help::{Help, Row};
 
 /// The sections of sloop(1) before the commands.
 const COMMANDS_HEADER: &str = r#".SH NAME
-sloop \- a Dynamo\-style, always\-writable key\-value store
+sloop \- a Dynamo\-style, replicated key\-value store
 .SH SYNOPSIS
 .B sloop
 .I command
@@ -21,9 +21,9 @@ sloop \- a Dynamo\-style, always\-writable key\-value store
 .br
 .B sloop \-\-version
 .SH DESCRIPTION
-sloop is a leaderless, eventually consistent key\-value store that stays writable when nodes, disks and network links
-fail. Keys that start with = are linearizable instead. The same binary is the server, the client and the administration
-tool.
+sloop is a leaderless, replicated key\-value store. By default, any one of three nodes can fail, but a node on its own
+serves neither reads nor writes. Keys that start with = are linearizable. The same binary is the server, the client and
+the administration tool.
 .PP
 Commands print results to standard output, and diagnostics to standard error. Durations require a unit, as in 500ms or
 5m.

@@ -19,7 +19,7 @@ const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
 /// Maximum number of violations in the text output. The JSON output has all of them.
 const MAX_PRINTED_VIOLATIONS: usize = 10;
 
-/// Run real nodes under random faults, and check their guarantees. The faults are crashes, pauses, network partitions,
+/// Run real nodes under random faults, and check their guarantees. The faults are crashes, pauses, network splits,
 /// disk loss and membership changes.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "torture", help_triggers("-h", "--help"))]

@@ -71,7 +71,7 @@ impl LoadArgs {
 
 pub(crate) type Load = WithGlobalArgs<LoadArgs, LoadCommand>;
 
-/// Load a dump. Each key in it is set to exactly the values listed there.
+/// Load a dump. Each key in it is set to the values listed there, but a concurrent write can survive as a sibling.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "load", help_triggers("-h", "--help"))]
 pub(crate) struct LoadCommand {

@@ -78,11 +78,15 @@ def test_cart_becomes_an_order_despite_a_crash_at_every_step(carts: dict[str, An
         check_out = partial(carts["check_out"], user, f"{user}/1")
         carts["add_to_cart"](user, "tea", 2)
         is_interrupted = recipe.run(check_out, step, getattr(recipe, fault))
-        assert check_out() == {b"tea": b"2"}
+        was_ordered = bool(recipe.client.get(f"order:{user}/1"))
         carts["add_to_cart"](user, "cup", 1)
+        items = check_out()
+        assert items == ({b"tea": b"2"} if was_ordered else {b"tea": b"2", b"cup": b"1"})
+        carts["add_to_cart"](user, "tea", 1)
         recipe.deliver_late_steps()
-        assert recipe.client.get(f"order:{user}/1").fields == {b"tea": b"2"}
-        assert recipe.client.get(f"cart:{user}").fields == {b"cup": b"1"}
+        assert check_out() == items, "an order does not take items from a later cart"
+        cart = recipe.client.get(f"cart:{user}").fields
+        assert cart == ({b"tea": b"1", b"cup": b"1"} if was_ordered else {b"tea": b"1"})
         if not is_interrupted:
             break
     assert step == 4

@@ -41,13 +41,13 @@ class HttpClient:
         self.request("PATCH", key, changes, ttl)
 
     def delete(self, key, context):
-        self.request("DELETE", key, {"context": context.context})
+        self.request("DELETE", key, {"context": context})
 
     def get(self, key, staleness=None):
         found = self.request("GET", f"{key}?stale_ms=any" if staleness else key)
         fields = {name.encode(): text.encode() for name, text in found.get("fields", {}).items()}
         counters = {name.encode(): count for name, count in found.get("counters", {}).items()}
-        return SimpleNamespace(fields=fields, counters=counters, context=found["context"])
+        return SimpleNamespace(fields=fields, counters=counters, context=found["context"].encode())
 
 
 def run(phase, clients, user):

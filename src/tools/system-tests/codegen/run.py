@@ -15,6 +15,7 @@ import subprocess
 import tempfile
 import threading
 import unittest
+import uuid
 from collections.abc import Callable, Iterator
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -186,6 +187,12 @@ class RetryLoop(unittest.TestCase):
             self.assert_one_visit()
             self.nodes[0].process.send_signal(signal.SIGCONT)
         self.assertEqual(len(statuses), 1)
+        self.assert_one_visit()
+
+    def test_another_process_can_repeat_a_write(self) -> None:
+        operation = str(uuid.uuid7())
+        self.write("again", operation)
+        self.write("again", operation)
         self.assert_one_visit()
 
     def test_dead_node_is_skipped(self) -> None:

@@ -106,7 +106,8 @@ impl RestoreCommand {
                 is_wanted(key) && last.get(key).is_none_or(|last| *last == (index, number))
             }
         };
-        let hint = "The restore is incomplete: run it again for the rest. Writes in flight may still take effect";
+        let hint = "The restore is incomplete: run it again for the rest, with another backup if this one is truncated \
+                    or corrupt. Writes in flight may still take effect";
         chain.pop();
         for (i, (path, _)) in chain.iter().enumerate() {
             let mut ancestor = DumpReader::open(file::open(path)?)?;

@@ -1,6 +1,7 @@
 // Performs one write with the retry loop from the manual. The arguments are the operation and its key or ID.
 
 import { countVisit, write } from './retry'
+import { ResponseError } from './sloop'
 
 const [operation, key] = process.argv.slice(2)
 const operations: Record<string, () => Promise<unknown>> = {
@@ -10,4 +11,7 @@ const operations: Record<string, () => Promise<unknown>> = {
   patch: () => write((node, options) => node.patch({ key, patchRequest: { add: { n: 1 } }, ...options })),
 }
 
-void operations[operation]()
+operations[operation]().catch((error: unknown) => {
+  if (error instanceof ResponseError) console.error(`status: ${String(error.response.status)}`)
+  throw error
+})

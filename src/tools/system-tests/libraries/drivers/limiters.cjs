@@ -12,8 +12,6 @@ const HOUR = 3_600_000;
 const [name, url, ...args] = process.argv.slice(2);
 const clients = Array.from({ length: 8 }, () => new Redis(url));
 
-const MAX_MEMBERS = 1024;
-
 function attempt(db, options) {
   const limiter = new Limiter({ db, ...options });
   return promisify(limiter.get).call(limiter);
@@ -34,11 +32,10 @@ const checks = {
       for (const { value, reason } of await Promise.allSettled(clients.map((db) => windows[library](db, max)))) {
         if (value) passed++;
         if (reason) assert.match(reason.message, /^(EXECABORT|UNCERTAIN) /);
-        if (reason && !reason.message.includes(`at most ${MAX_MEMBERS} members`)) failed++;
+        if (reason) failed++;
       }
     }
-    const expected = Math.min(max, MAX_MEMBERS);
-    assert.ok(passed <= expected && passed + failed >= expected, `${passed} attempts passed, and ${failed} failed`);
+    assert.ok(passed <= max && passed + failed >= max, `${passed} attempts passed, and ${failed} failed`);
   },
 
   async ratelimiter() {

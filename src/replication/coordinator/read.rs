@@ -404,16 +404,19 @@ impl Read {
         // For a write, it is enough that one replica knows of another attempt.
         let status = if self.has_found_earlier_attempt() { QuorumStatus::Reached } else { self.fanout.quorum.status() };
         match status {
+            QuorumStatus::Pending if self.options.degrade_at.is_none() && self.may_reply_without_quorum(cx.state) => {
+                self.complete_degraded(cx)
+            }
             QuorumStatus::Pending => Progress::Pending,
             QuorumStatus::Reached if self.wants_more_responses() && self.has_outstanding(cx.state) => Progress::Pending,
             QuorumStatus::Reached => match self.freshness_error(cx.state) {
                 None => self.complete(cx),
                 Some(error) => self.on_not_fresh(cx, error),
             },
-            QuorumStatus::Impossible if self.has_outstanding(cx.state) && self.may_yet_write(cx.state) => {
+            QuorumStatus::Impossible if self.may_reply_without_quorum(cx.state) => self.complete_degraded(cx),
+            QuorumStatus::Impossible if self.has_outstanding(cx.state) && self.may_yet_succeed(cx.state) => {
                 Progress::Pending
             }
-            QuorumStatus::Impossible if self.may_reply_without_quorum(cx.state) => self.complete_degraded(cx),
             QuorumStatus::Impossible => self.on_quorum_impossible(cx),
         }
     }
@@ -560,11 +563,13 @@ impl Read {
         self.pending_write().is_some_and(|write| write.may_proceed_with(state, self.responses.len()))
     }
 
-    /// Returns whether the read precedes a write that goes ahead if all remaining replicas respond.
-    fn may_yet_write(&self, state: &ShardState) -> bool {
+    /// Returns whether the remaining replicas can make up for a quorum that is out of reach, because the client accepts
+    /// stale data, or because a write would go ahead with their responses.
+    fn may_yet_succeed(&self, state: &ShardState) -> bool {
         let remaining =
             self.fanout.in_flight.len() + self.fanout.candidates.len() + usize::from(self.is_loading(state));
-        self.pending_write().is_some_and(|write| write.may_proceed_with(state, self.responses.len() + remaining))
+        self.options.max_staleness_ms.is_some()
+            || self.pending_write().is_some_and(|write| write.may_proceed_with(state, self.responses.len() + remaining))
     }
 
     /// Returns whether waiting any longer would cost a write the time that it needs for its fallbacks.

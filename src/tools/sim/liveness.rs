@@ -87,6 +87,10 @@ pub(super) fn random_request(world: &mut World, client: usize, timeout: Duration
             let partition = env.ring().partition(&key);
             Request::ListKeys(ListKeys { options, ..ListKeys::new(partition, "".into(), 100) })
         }
+        3 if !key.is_linearizable() => {
+            options.max_staleness_ms = Some(RequestOptions::ANY_STALENESS);
+            Request::Get(Get { key, options, after: None })
+        }
         0..4 => Request::Get(Get { key, options, after: None }),
         4 => Request::Delete(Delete { key, mode, operation: None, options }),
         kind @ 5..8 if env.config.patches > 0 && !key.is_linearizable() => {
@@ -167,6 +171,7 @@ fn has_quorum(
         Request::Patch(patch) if !is_healthy_coordinator || (patch.removes() && replicas == 0) => false,
         Request::Put(_) | Request::Patch(_) | Request::Delete(_) => replicas + fallbacks >= w,
         Request::ListKeys(_) if options.quorum == 0 => replicas >= r.max(n.div_ceil(2)),
+        Request::Get(_) if options.max_staleness_ms == Some(RequestOptions::ANY_STALENESS) => replicas >= 1,
         _ => replicas >= r,
     }
 }

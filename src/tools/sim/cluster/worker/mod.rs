@@ -328,7 +328,7 @@ impl SimWorker {
         let delay = |request: &Request| self.queueing_delay(RequestSource::Peer(reply_to.addr), request, env);
         let arrival = Arrival::of_peer_request(now, &request, timeout_ms, delay);
         if arrival.has_expired(now, &request) {
-            self.respond(ticket, &PeerResponse::Rejected(request.expiry_rejection()), false, env);
+            self.respond(ticket, &PeerResponse::Rejected(request.expiry_rejection(arrival.sent.age(now))), false, env);
         } else {
             self.feed(Input::PeerRequest { ticket, sender, request, arrival }, env);
         }

@@ -86,17 +86,20 @@ fn resumed_node_shortens_no_ttl_of_an_ordinary_key() {
 
 #[test]
 fn requests_of_a_resumed_node_are_not_taken_for_late_ones() {
-    // The time of a cluster of two follows its slower clock, so it does not show that this one has stopped.
-    for (nodes, clocks) in [(2, ""), (3, "with its wall clock")] {
-        check(&format!(
-            "cluster nodes={nodes} n=1 r=1 w=1
-             > put k 1 at spare1 -> written
-             > suspend spare1 {clocks}
-             > wait 15s
-             > resume spare1
-             > wait 5s
-             > get k at spare1 -> found 1"
-        ));
+    // The time of a cluster of two follows its slower clock, so only the peer's rejection shows that both have stopped.
+    for (nodes, clocks) in [(2, ""), (3, "with its wall clock"), (2, "with its wall clock")] {
+        for (setting, key) in [("", "k"), ("linearizable", "=k")] {
+            check(&format!(
+                "cluster nodes={nodes} n=1 r=1 w=1 {setting}
+                 > put {key} 1 at spare1 -> written
+                 > suspend spare1 {clocks}
+                 > wait 15s
+                 > resume spare1
+                 > wait 5s
+                 > get {key} at spare1 -> found 1
+                 > put {key} 2 at spare1 -> written"
+            ));
+        }
     }
 }
 

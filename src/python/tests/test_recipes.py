@@ -78,15 +78,34 @@ def test_cart_becomes_an_order_despite_a_crash_at_every_step(carts: dict[str, An
         check_out = partial(carts["check_out"], user, f"{user}/1")
         carts["add_to_cart"](user, "tea", 2)
         is_interrupted = recipe.run(check_out, step, getattr(recipe, fault))
-        was_ordered = bool(recipe.client.get(f"order:{user}/1"))
+        was_ordered = bool(recipe.client.get(f"=order:{user}/1"))
+        carts["remove_from_cart"](user, "tea")
         carts["add_to_cart"](user, "cup", 1)
         items = check_out()
-        assert items == ({b"tea": b"2"} if was_ordered else {b"tea": b"2", b"cup": b"1"})
+        assert items == ({"tea": 2} if was_ordered else {"cup": 1})
         carts["add_to_cart"](user, "tea", 1)
         recipe.deliver_late_steps()
-        assert check_out() == items, "an order does not take items from a later cart"
-        cart = recipe.client.get(f"cart:{user}").fields
-        assert cart == ({b"tea": b"1", b"cup": b"1"} if was_ordered else {b"tea": b"1"})
+        assert check_out() == items, "an order takes no items from an earlier or a later cart"
+        assert carts["show_cart"](user) == ({b"tea": b"1", b"cup": b"1"} if was_ordered else {b"tea": b"1"})
         if not is_interrupted:
             break
     assert step == 4
+
+
+@pytest.mark.parametrize("step", range(4))
+def test_overlapping_checkouts_agree_and_lose_no_item(carts: dict[str, Any], step: int) -> None:
+    user, orders = os.urandom(8).hex(), []
+
+    def check_out() -> None:
+        orders.append(carts["check_out"](user, user))
+
+    def check_out_meanwhile(step: Step) -> Any:
+        recipe.run(partial(carts["add_to_cart"], user, "cup", 1))
+        recipe.run(check_out)
+        return step()
+
+    recipe = Recipe(carts)
+    carts["add_to_cart"](user, "tea", 2)
+    assert recipe.run(check_out, step, check_out_meanwhile)
+    assert orders[0] == orders[1]
+    assert sorted([*orders[0], *map(bytes.decode, carts["show_cart"](user))]) == ["cup", "tea"]

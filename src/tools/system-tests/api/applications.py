@@ -7,7 +7,7 @@ Each node is in another region. The first region is cut off in the second phase.
 
 import contextlib
 import json
-import os
+import math
 import re
 import sys
 from http.client import HTTPConnection
@@ -27,18 +27,16 @@ class HttpClient:
     def __init__(self, address):
         self.address = address
 
-    def request(self, method, key, body=None, ttl=None):
-        headers = {"X-Sloop-Ttl": f"{ttl}s"} if ttl else {}
+    def request(self, method, key, body=None, ttl=None, if_absent=False):
+        headers = ({"X-Sloop-Ttl": f"{ttl}s"} if ttl else {}) | ({"If-None-Match": "*"} if if_absent else {})
         with contextlib.closing(HTTPConnection(self.address)) as connection:
             connection.request(method, f"/kv/{key}", json.dumps(body, default=bytes.decode) if body else None, headers)
             response = connection.getresponse()
             assert response.status in (200, 404), response.read()
             return json.load(response)
 
-    def patch(self, key, ttl=None, **changes):
-        if "set" in changes:
-            changes["set"] = {os.fsdecode(name): value for name, value in changes["set"].items()}
-        self.request("PATCH", key, changes, ttl)
+    def patch(self, key, ttl=None, if_absent=False, **changes):
+        self.request("PATCH", key, changes, ttl, if_absent)
 
     def delete(self, key, context):
         self.request("DELETE", key, {"context": context})
@@ -66,12 +64,15 @@ def run(phase, clients, user):
             app.update_profile(user, **{f"field{region}": "new"})
             app.report(user, "on")
             app.add_to_cart(f"{user}-guest{region}", "gift", 1)
-            assert app.check_out(f"{user}-guest{region}", f"{user}-gift{region}") == {b"gift": b"1"}
+            assert app.show_cart(f"{user}-guest{region}") == {b"gift": b"1"}
+            assert app.show_cart(f"{user}-stranger") == {}
+            guest_cart = f"cart:{user}-guest{region}"
+            client.delete(guest_cart, context=client.get(guest_cart, staleness=math.inf).context)
             if isinstance(client, sloop.Client):
                 client.update(f"opaque:{user}", lambda _: "value", quorum=1)
         else:
             order = app.check_out(user, f"{user}-{region}")
-            assert order == ({b"new0": b"2", b"new1": b"2", b"new2": b"2"} if region == 0 else {})
+            assert order == ({"new0": 2, "new1": 2, "new2": 2} if region == 0 else {})
             assert app.check_out(f"{user}-guest{region}", f"{user}-empty{region}") == {}
             assert client.get(f"user:{user}").fields == {b"field0": b"new", b"field1": b"new", b"field2": b"new"}
             device = client.get(f"device:{user}")

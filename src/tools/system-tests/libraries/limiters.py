@@ -46,7 +46,7 @@ class Limiters(unittest.TestCase):
     def test_ratelimiter(self):
         self.run_check("node", "limiters.cjs", "ratelimiter")
 
-    def test_sliding_windows_hold_their_limit_or_fail(self):
+    def test_sliding_windows_hold_their_limit(self):
         for library in ["ratelimiter", "rolling-rate-limiter"]:
             for limit in ["5", "1100", "2500"]:
                 with self.subTest(library=library, limit=limit):

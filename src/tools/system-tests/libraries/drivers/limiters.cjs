@@ -27,15 +27,11 @@ const windows = {
 const checks = {
   async window(library, limit) {
     const max = Number(limit);
-    let [passed, failed] = [0, 0];
+    let passed = 0;
     for (let attempts = 0; attempts < max + 100; attempts += clients.length) {
-      for (const { value, reason } of await Promise.allSettled(clients.map((db) => windows[library](db, max)))) {
-        if (value) passed++;
-        if (reason) assert.match(reason.message, /^(EXECABORT|UNCERTAIN) /);
-        if (reason) failed++;
-      }
+      passed += (await Promise.all(clients.map((db) => windows[library](db, max)))).filter(Boolean).length;
     }
-    assert.ok(passed <= max && passed + failed >= max, `${passed} attempts passed, and ${failed} failed`);
+    assert.equal(passed, max);
   },
 
   async ratelimiter() {

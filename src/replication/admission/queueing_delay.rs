@@ -18,7 +18,7 @@ const MAX_GAP: Duration = Duration::from_millis(100);
 
 /// The assumed maximum drift between the two clocks, as a fraction 1/n of the elapsed time. Without this allowance, the
 /// first request after a long idle period would appear delayed.
-const DRIFT_ONE_IN: u128 = 50;
+pub(crate) const DRIFT_ONE_IN: u32 = 50;
 
 /// The queueing delay estimator of one connection.
 #[derive(Clone, Copy, Debug, Default)]
@@ -35,7 +35,7 @@ impl QueueingDelay {
     pub fn measure(&mut self, now: Instant, sent_ms: u32) -> Duration {
         let offset = ((now.0 / 1_000) as u32).wrapping_sub(sent_ms);
         let gap = now.since(self.last_read_at);
-        let drift = (gap.as_millis() / DRIFT_ONE_IN) as u32;
+        let drift = (gap.as_millis() / u128::from(DRIFT_ONE_IN)) as u32;
         let min_offsets =
             self.min_offsets.map(|(current, previous)| (current.wrapping_add(drift), previous.wrapping_add(drift)));
         let (mut current, mut previous) = min_offsets.unwrap_or((offset, offset));

@@ -435,7 +435,7 @@ impl ShardState {
     }
 
     /// Returns the send time for a forwarded request. It includes suspends, because a peer takes a clock that has
-    /// fallen behind for a delay in transit, and rejects the requests. A clock that jumps ahead does no harm.
+    /// fallen behind for a delay in transit, and rejects the requests.
     pub(crate) fn sent_at_ms(&self) -> u32 {
         ((self.now.instant + self.pauses.suspended_for).0 / 1_000) as u32
     }

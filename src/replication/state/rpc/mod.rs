@@ -18,6 +18,7 @@ use sloop_wire::types::{Instant, NodeId};
 
 use super::ShardState;
 use super::continuations::{RequestRpc, Requester, RpcPurpose};
+use crate::admission::queueing_delay::DRIFT_ONE_IN;
 use crate::collections::table::Table;
 use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
@@ -348,11 +349,12 @@ impl ShardState {
     }
 
     /// Blames a late request on its receiver, unless that reports a longer wait than the whole RPC has taken. This node's
-    /// clock has then stood still, and every later request would look as late, so its send times skip that wait.
+    /// clock has then stood still, and every later request would look as late, so its send times make up the difference.
     fn on_late(&mut self, request: &PendingRpc, waited_ms: u32) {
         let elapsed_ms = self.sent_at_ms().wrapping_sub(request.sent_at_ms);
-        if waited_ms > elapsed_ms.saturating_add(SEND_TIME_ERROR_MS) {
-            self.pauses.on_time_lost(waited_ms.into());
+        let lost_ms = waited_ms.saturating_sub(elapsed_ms);
+        if lost_ms > SEND_TIME_ERROR_MS + elapsed_ms / DRIFT_ONE_IN {
+            self.pauses.on_time_lost(lost_ms.into());
             self.peers.on_response(request.peer, None);
         } else {
             self.peers.on_timeout(request.peer, self.now.instant);

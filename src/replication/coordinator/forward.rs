@@ -151,6 +151,10 @@ impl Forward {
             // A coordinator that is cut off from the replicas has to give the patch up in time for the next one.
             timeout = timeout.min((timeout / 2).max(STRAGGLER_TIMEOUT + self.network_time));
         }
+        if request.options().max_staleness_ms.is_some() {
+            // The coordinator settles for stale data shortly before its timeout, and that reply still has to arrive.
+            timeout -= cx.state.network_time(to).min(timeout / 2);
+        }
         if let Some(options) = request.options_mut() {
             options.age_ms = cx.reply_to.arrival.first_sent.age_ms(cx.now());
             options.timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);

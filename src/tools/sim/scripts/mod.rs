@@ -17,6 +17,7 @@
 //! > put k 1 at replica1         also: as-sibling / in context, ttl=8s, op ID,
 //!                               retry, strict, q=2, ms=50, kib=1024 (pads the value), by ann
 //! > get k at replica2 -> found 1    the reply must contain these words; " | " separates alternatives
+//! > get k stale at replica2     accepts any staleness
 //! > delete k at replica1
 //! > list k at replica1          lists the key's partition; also: values, limit 2, reverse (with the key as prefix)
 //! > put k 1 at replica1 async   the script does not wait for the reply

@@ -92,7 +92,7 @@ fn assert_known_options(mut words: &[&str]) {
             [] => return,
             ["at" | "by" | "op" | "limit", _, rest @ ..] | ["in", "context", rest @ ..] => rest,
             ["if-absent", "wait", rest @ ..] | ["if-unchanged" | "if-revision" | "if-absent", rest @ ..] => rest,
-            ["as-sibling" | "as-program" | "strict" | "retry" | "values" | "reverse", rest @ ..] => rest,
+            ["as-sibling" | "as-program" | "strict" | "retry" | "stale" | "values" | "reverse", rest @ ..] => rest,
             [word, rest @ ..] if ["q=", "ms=", "ttl=", "kib="].iter().any(|name| word.starts_with(name)) => rest,
             [word, ..] => panic!("unknown option: {word}"),
         };
@@ -120,6 +120,7 @@ fn options(words: &[&str]) -> RequestOptions {
             .map_or(0, |text| parse_quorum(text).expect("a quorum")),
         strict: words.contains(&"strict"),
         retry: words.contains(&"retry"),
+        max_staleness_ms: words.contains(&"stale").then_some(RequestOptions::ANY_STALENESS),
         timeout_ms: number("ms="),
         expiry: words
             .iter()

@@ -295,3 +295,28 @@ fn replica_that_is_asked_late_gets_the_full_hedge_delay() {
     perform(&mut script, "resume replica1 / wait 1ms");
     assert_eq!(stats(&script, script.node("replica1")).hedges, 0);
 }
+
+#[test]
+fn stale_read_needs_one_replica_even_if_the_key_is_on_its_disk() {
+    check(
+        "cluster nodes=4
+         > put k 1 q=3 at replica1
+         > stop replica1 replica2 replica3
+         > start replica1
+         > wait 10s
+         > get k stale at replica1 -> found 1
+         > get k stale at spare1 -> found 1
+         > get k at replica1 -> 1 of 2 required",
+    );
+}
+
+#[test]
+fn stale_read_of_a_distant_replica_returns_before_the_deadline() {
+    check(
+        "cluster nodes=6 n=2 r=2 w=2 rtt=200ms,200ms,200ms
+         > put k 1 at replica1
+         > wait 5s
+         > pause replica2
+         > get k stale ms=1000 at spare3 at once -> found 1",
+    );
+}

@@ -24,6 +24,9 @@ pub const STUCK_AFTER: Duration = Duration::from_secs(1);
 /// Smaller changes of the wall clock against the monotonic clock are ignored, in milliseconds.
 pub(crate) const MIN_CLOCK_STEP_MS: u64 = 100;
 
+/// The assumed maximum drift between the clocks of a sender and a receiver, as a fraction 1/n of the elapsed time.
+pub(crate) const DRIFT_ONE_IN: u32 = 50;
+
 /// A longer suspend counts as this long. Send times wrap around after 49 days, so it could look like a step back.
 const MAX_SUSPEND: Duration = Duration::from_hours(24 * 7);
 

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use sloop_wire::types::Instant;
 
+use crate::pause::DRIFT_ONE_IN;
+
 /// The base delay is the minimum over the current window and the previous one, so it recovers within two windows after
 /// the sender's clock has fallen behind.
 const WINDOW: Duration = Duration::from_secs(10);
@@ -15,10 +17,6 @@ const WINDOW: Duration = Duration::from_secs(10);
 /// A gap between two requests advances the window by at most this much. Otherwise a worker that was paused would forget
 /// the base delay, and mistake the queued requests for fresh ones.
 const MAX_GAP: Duration = Duration::from_millis(100);
-
-/// The assumed maximum drift between the two clocks, as a fraction 1/n of the elapsed time. Without this allowance, the
-/// first request after a long idle period would appear delayed.
-pub(crate) const DRIFT_ONE_IN: u32 = 50;
 
 /// The queueing delay estimator of one connection.
 #[derive(Clone, Copy, Debug, Default)]
@@ -35,6 +33,7 @@ impl QueueingDelay {
     pub fn measure(&mut self, now: Instant, sent_ms: u32) -> Duration {
         let offset = ((now.0 / 1_000) as u32).wrapping_sub(sent_ms);
         let gap = now.since(self.last_read_at);
+        // Without this allowance, the first request after a long idle period would appear delayed.
         let drift = (gap.as_millis() / u128::from(DRIFT_ONE_IN)) as u32;
         let min_offsets =
             self.min_offsets.map(|(current, previous)| (current.wrapping_add(drift), previous.wrapping_add(drift)));

@@ -18,11 +18,11 @@ use sloop_wire::types::{Instant, NodeId};
 
 use super::ShardState;
 use super::continuations::{RequestRpc, Requester, RpcPurpose};
-use crate::admission::queueing_delay::DRIFT_ONE_IN;
 use crate::collections::table::Table;
 use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
 use crate::limits::FIRST_ANNOUNCEMENT_DELAY;
+use crate::pause::DRIFT_ONE_IN;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, Traffic};
 use crate::state::rpc::offers::{Offered, Offers};
 
@@ -348,8 +348,9 @@ impl ShardState {
         Some(request)
     }
 
-    /// Blames a late request on its receiver, unless that reports a longer wait than the whole RPC has taken. This node's
-    /// clock has then stood still, and every later request would look as late, so its send times make up the difference.
+    /// Blames a late request on its receiver, unless that reports a longer wait than the whole RPC has taken. This
+    /// node's clock has then stood still, and every later request would look as late, so its send times make up the
+    /// difference.
     fn on_late(&mut self, request: &PendingRpc, waited_ms: u32) {
         let elapsed_ms = self.sent_at_ms().wrapping_sub(request.sent_at_ms);
         let lost_ms = waited_ms.saturating_sub(elapsed_ms);

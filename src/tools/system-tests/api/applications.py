@@ -65,7 +65,7 @@ def run(phase, clients, user):
             app.report(user, "on")
             app.add_to_cart(f"{user}-guest{region}", "gift", 1)
             assert app.show_cart(f"{user}-guest{region}") == {b"gift": b"1"}
-            assert app.show_cart(f"{user}-stranger") == {}
+            assert app.show_cart(f"{user}-absent") == {}
             guest_cart = f"cart:{user}-guest{region}"
             client.delete(guest_cart, context=client.get(guest_cart, staleness=math.inf).context)
             if isinstance(client, sloop.Client):

@@ -41,6 +41,9 @@ pub struct Rebuild {
     target: Tree,
     ring: Ring,
     suspects: BTreeSet<Partition>,
+    /// The changes from [`Rebuild::reindex`] that have not been written yet. Partitions share a batch, because each
+    /// batch takes several fsyncs, during which all of them are out of service.
+    changes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     is_finished: bool,
 }
 
@@ -99,7 +102,8 @@ impl Tree {
         let target = self.create_successor()?;
         let remaining = Some(Bound::Unbounded);
         *self.block_writes() = Some(Mirror { target: target.clone(), remaining, failure: OnceLock::new() });
-        Ok(Rebuild { source: self.clone(), target, ring, suspects: BTreeSet::new(), is_finished: false })
+        let (suspects, changes) = Default::default();
+        Ok(Rebuild { source: self.clone(), target, ring, suspects, changes, is_finished: false })
     }
 
     /// Returns the number of level 0 tables in the new keyspace, or 0 if the tree is not being rebuilt.
@@ -219,35 +223,33 @@ impl Rebuild {
     ///
     /// # Errors
     /// Fails on an I/O error, or if the disk is full.
-    pub fn reindex(&self, partition: Partition) -> Result<MerkleTree, LsmError> {
-        let tree = &self.target;
-        let mut changes = BTreeMap::new();
+    pub fn reindex(&mut self, partition: Partition) -> Result<MerkleTree, LsmError> {
+        let tree = self.target.clone();
         for entry in tree.data.prefix(keyspace::queue_prefix(partition)) {
-            changes.insert(tree.read_entry(entry)?.0.to_vec(), None);
-            self.write_batch(&mut changes, REINDEX_BATCH_ENTRIES)?;
+            self.changes.insert(tree.read_entry(entry)?.0.to_vec(), None);
+            self.write_batch(REINDEX_BATCH_ENTRIES)?;
         }
         let mut merkle_trees = MerkleTrees::default();
         for entry in tree.data.prefix(keyspace::data_prefix(partition)) {
             let Some((key, versions)) = tree.read_versions(entry)? else { continue };
             // Without its values, a head would look to anti-entropy as if the key were in sync.
             if versions.is_head() && !tree.contains(&keyspace::values_key(&key.data_key()))? {
-                changes.insert(key.data_key(), None);
+                self.changes.insert(key.data_key(), None);
                 continue;
             }
             merkle_trees.add_key(self.ring, &key.key, &versions);
-            changes.extend(keyspace::queue_entry(&key, &versions).map(|(key, value)| (key, Some(value.to_vec()))));
-            self.write_batch(&mut changes, REINDEX_BATCH_ENTRIES)?;
+            self.changes.extend(keyspace::queue_entry(&key, &versions).map(|(key, value)| (key, Some(value.to_vec()))));
+            self.write_batch(REINDEX_BATCH_ENTRIES)?;
         }
         for entry in tree.data.prefix(keyspace::values_key(&keyspace::data_prefix(partition))) {
             let key = entry.key().map_err(|cause| tree.read_error(cause))?;
             if !tree.contains(&[&keyspace::DATA_PREFIX, &key[1..]].concat())? {
-                changes.insert(key.to_vec(), None);
+                self.changes.insert(key.to_vec(), None);
             }
         }
         let merkle_tree = merkle_trees.tree(partition).cloned().unwrap_or_default();
         let (key, value) = keyspace::merkle_entry(partition, &merkle_tree);
-        changes.insert(key, (!merkle_tree.is_empty()).then_some(value));
-        self.write_batch(&mut changes, 1)?;
+        self.changes.insert(key, (!merkle_tree.is_empty()).then_some(value));
         Ok(merkle_tree)
     }
 
@@ -272,6 +274,7 @@ impl Rebuild {
     /// # Panics
     /// Panics unless [`Rebuild::copy_chunk`] has returned false.
     pub fn finish(mut self) -> Result<(), LsmError> {
+        self.write_batch(1)?;
         let mut guard = self.source.block_writes();
         let mirror = healthy_mirror(&mut guard)?;
         assert!(mirror.remaining.is_none(), "only a complete copy replaces a tree");
@@ -281,17 +284,13 @@ impl Rebuild {
         Ok(())
     }
 
-    /// Writes and clears `changes` if it has at least `min_entries`.
-    fn write_batch(
-        &self,
-        changes: &mut BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-        min_entries: usize,
-    ) -> Result<(), LsmError> {
-        if changes.len() < min_entries {
+    /// Writes the changes from [`Rebuild::reindex`] if there are at least `min_entries`.
+    fn write_batch(&mut self, min_entries: usize) -> Result<(), LsmError> {
+        if self.changes.len() < min_entries {
             return Ok(());
         }
-        self.target.ingest(|put| changes.iter().try_for_each(|(key, value)| put(key, value.as_deref())))?;
-        changes.clear();
+        self.target.ingest(|put| self.changes.iter().try_for_each(|(key, value)| put(key, value.as_deref())))?;
+        self.changes.clear();
         self.compact()
     }
 }

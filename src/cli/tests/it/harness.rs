@@ -437,13 +437,19 @@ pub(crate) fn eventually(description: &str, condition: impl FnMut() -> bool) {
     eventually_within(TIMEOUT, description, condition);
 }
 
-/// Polls a condition until it holds. Fails after `timeout`.
+/// Polls a condition until it holds. Fails after `timeout`, and warns if a slower machine might not make it.
 #[track_caller]
 pub(crate) fn eventually_within(timeout: Duration, description: &str, mut condition: impl FnMut() -> bool) {
     let started = now();
     while !condition() {
         assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting until {description}");
         sleep(POLL_INTERVAL);
+    }
+    let waited = started.elapsed();
+    if waited > timeout / 2 {
+        // `eprintln!` would show nothing for a test that passes.
+        let place = std::panic::Location::caller();
+        writeln!(std::io::stderr(), "warning: {place} waited {waited:.0?} of {timeout:?} until {description}").unwrap();
     }
 }
 

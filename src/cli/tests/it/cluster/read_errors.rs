@@ -60,10 +60,16 @@ fn start_fault(cluster: &TestCluster, nodes: usize) {
     eventually("the errors are reported", || cluster.sum("sloop_store_corrupt") == nodes as f64);
 }
 
+/// Returns the report of `sloop cluster scrub` after a pause. Starting the CLI in a tight loop would starve a rebuild,
+/// which has a low priority.
+fn poll_scrub(cluster: &TestCluster) -> String {
+    sleep(Duration::from_secs(1));
+    cluster.admin(0, &["scrub"])
+}
+
 fn assert_recovers(cluster: &TestCluster) {
     eventually("the stores are healthy", || {
-        cluster.admin(0, &["scrub"]).matches("healthy").count() == 3
-            && cluster.sum("sloop_paxos_partitions_recovering") == 0.0
+        poll_scrub(cluster).matches("healthy").count() == 3 && cluster.sum("sloop_paxos_partitions_recovering") == 0.0
     });
     for key in keys() {
         assert_eq!(cluster.node(0).values(&key), [value(&key)], "{key}");
@@ -103,7 +109,7 @@ fn bad_sector_under_a_logged_sibling_is_repaired_after_a_crash() {
     }
     cluster.start(0);
     cluster.node(0).wait_for_log("treating it as corrupt");
-    eventually("the store is repaired", || cluster.admin(0, &["scrub"]).matches("healthy").count() == 3);
+    eventually("the store is repaired", || poll_scrub(&cluster).matches("healthy").count() == 3);
     for key in &ordinary {
         eventually("the node has both values", || cluster.node(0).local_versions(key).len() == 2);
     }
@@ -119,9 +125,7 @@ fn lasting_errors_are_repaired_only_from_intact_replicas() {
         let cluster = start_cluster();
         start_fault(&cluster, nodes);
         eventually_within(Duration::from_secs(300), "the errors count as corruption", || {
-            // Starting the CLI in a tight loop would starve the rebuild, which has a low priority.
-            sleep(Duration::from_secs(1));
-            let report = cluster.admin(0, &["scrub"]);
+            let report = poll_scrub(&cluster);
             if nodes == 1 {
                 !report.contains("unreadable")
             } else {

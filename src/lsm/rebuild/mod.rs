@@ -253,6 +253,14 @@ impl Rebuild {
         Ok(merkle_tree)
     }
 
+    /// Writes the changes that [`Rebuild::reindex`] has left in memory.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the disk is full.
+    pub fn flush(&mut self) -> Result<(), LsmError> {
+        self.write_batch(1)
+    }
+
     /// Returns whether the new keyspace is known to have the same acceptor record for a partition as the old one.
     pub fn has_copied_acceptor(&self, partition: Partition) -> bool {
         matches!((self.source.acceptor(partition), self.target.acceptor(partition)), (Ok(old), Ok(new)) if old == new)
@@ -274,7 +282,7 @@ impl Rebuild {
     /// # Panics
     /// Panics unless [`Rebuild::copy_chunk`] has returned false.
     pub fn finish(mut self) -> Result<(), LsmError> {
-        self.write_batch(1)?;
+        self.flush()?;
         let mut guard = self.source.block_writes();
         let mirror = healthy_mirror(&mut guard)?;
         assert!(mirror.remaining.is_none(), "only a complete copy replaces a tree");

@@ -179,7 +179,7 @@ fn repeated_and_abandoned_rebuilds_survive_restarts() {
             // fjall's restart forgets the sequence numbers that this keyspace has used.
             for partition in (0..4).map(Partition) {
                 rebuild.reindex(partition).unwrap();
-                rebuild.write_batch(1).unwrap();
+                rebuild.flush().unwrap();
             }
             drop(rebuild);
         } else {

@@ -332,13 +332,15 @@ impl Rebuilder {
     }
 
     /// Replaces the corrupt tree, and resumes its suspended partitions.
-    fn switch(&mut self, id: TreeId, Job { rebuild, reindexed, losing, .. }: Job) -> Result<(), RebuildError> {
+    fn switch(&mut self, id: TreeId, Job { mut rebuild, reindexed, losing, .. }: Job) -> Result<(), RebuildError> {
         let missing: BTreeSet<Partition> = losing.keys().copied().collect();
         let lost: BTreeSet<Partition> = missing.iter().copied().filter(|other| losing[other] != Some(true)).collect();
         // Reads of these keys have failed so far. From now on they could report that the keys do not exist.
         if !lost.is_subset(&self.approved) {
             return Err(RebuildError::Blocked(lost));
         }
+        // A full disk should fail the rebuild before any loss is on record.
+        rebuild.flush()?;
         if !missing.is_empty() {
             let mut corruption = self.corruption.clone();
             corruption.missing.extend(&missing);

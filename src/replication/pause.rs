@@ -24,8 +24,8 @@ pub const STUCK_AFTER: Duration = Duration::from_secs(1);
 /// Smaller changes of the wall clock against the monotonic clock are ignored, in milliseconds.
 pub(crate) const MIN_CLOCK_STEP_MS: u64 = 100;
 
-/// The assumed maximum drift between the clocks of a sender and a receiver, as a fraction 1/n of the elapsed time.
-pub(crate) const DRIFT_ONE_IN: u32 = 50;
+/// The most by which rounding can inflate a time that a peer has computed from a send time, in milliseconds.
+const ROUNDING_MS: i32 = 2;
 
 /// A longer suspend counts as this long. Send times wrap around after 49 days, so it could look like a step back.
 const MAX_SUSPEND: Duration = Duration::from_hours(24 * 7);
@@ -61,9 +61,25 @@ impl Pauses {
         gap > MIN_PAUSE
     }
 
+    /// Returns the send time of a forwarded request or a probe. It includes suspends, because a peer takes a clock that
+    /// has fallen behind for a delay in transit, and would backdate or reject the requests.
+    #[inline]
+    pub fn send_time_ms(&self, now: Instant) -> u32 {
+        ((now + self.suspended_for).0 / 1_000) as u32
+    }
+
+    /// Records when a peer has read a probe, which it computes as the send time plus the delay that it has measured.
+    /// A time in the future shows that both clocks have stood still, as in a frozen virtual machine.
+    pub(crate) fn on_probe_echoed(&mut self, now: Instant, read_at_ms: u32) {
+        let lost_ms = read_at_ms.wrapping_sub(self.send_time_ms(now)).cast_signed();
+        if lost_ms > ROUNDING_MS {
+            self.on_time_lost(lost_ms.unsigned_abs().into());
+        }
+    }
+
     /// Records that the monotonic clock may have stood still for so many milliseconds.
     #[inline]
-    pub(crate) fn on_time_lost(&mut self, lost_ms: u64) {
+    fn on_time_lost(&mut self, lost_ms: u64) {
         self.suspended_for += Duration::from_millis(lost_ms).min(MAX_SUSPEND);
     }
 }
@@ -104,5 +120,16 @@ mod tests {
         assert_eq!(pauses.suspended_for, Duration::from_millis(3_500));
         pauses.observe(at(0, u64::from(u32::MAX)));
         assert_eq!(pauses.suspended_for, Duration::from_millis(3_500) + MAX_SUSPEND);
+    }
+
+    #[test]
+    fn send_times_catch_up_once_however_many_peers_report_a_stop() {
+        // The send times are about to wrap around.
+        let (mut pauses, now) = (Pauses::default(), Instant(u64::from(u32::MAX - 99) * 1_000));
+        let send_times = [u32::MAX - 5_000, u32::MAX - 97, 700, 700, 650].map(|read_at_ms| {
+            pauses.on_probe_echoed(now, read_at_ms);
+            pauses.send_time_ms(now)
+        });
+        assert_eq!(send_times, [u32::MAX - 99, u32::MAX - 99, 700, 700, 700]);
     }
 }

@@ -158,6 +158,9 @@ pub const MAX_RTT: Duration = Duration::from_secs(1);
 /// Interval at which both ends check a link: the sender for a stall, and the receiver to report progress.
 pub const LINK_CHECK_INTERVAL: Duration = LINK_TIMEOUT.checked_div(8).unwrap();
 
+/// Minimum interval between the small probes of a link, whose echoes show whether the sender's clock has stood still.
+pub const CLOCK_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
 /// A lane is probed once it has been silent for this long while a request of at least this age is in flight. A client
 /// gives a ping this long before it closes the connection.
 pub const MAX_SILENCE: Duration = LINK_CHECK_INTERVAL.saturating_mul(2);

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use sloop_wire::types::Instant;
 
-use crate::pause::DRIFT_ONE_IN;
+/// The assumed maximum drift between the clocks of a sender and a receiver, as a fraction 1/n of the elapsed time.
+const DRIFT_ONE_IN: u32 = 50;
 
 /// The base delay is the minimum over the current window and the previous one, so it recovers within two windows after
 /// the sender's clock has fallen behind.
@@ -48,6 +49,11 @@ impl QueueingDelay {
         current = wrapping_min(current, offset);
         self.min_offsets = Some((current, previous));
         Duration::from_millis(offset.wrapping_sub(wrapping_min(current, previous)).into())
+    }
+
+    /// Measures a probe, and returns the present time on its sender's clock as it seems from here, for the echo.
+    pub fn measure_probe(&mut self, now: Instant, sent_ms: u32) -> u32 {
+        sent_ms.wrapping_add(self.measure(now, sent_ms).as_millis() as u32)
     }
 }
 

@@ -71,7 +71,7 @@ impl ActiveRequest {
     ) -> Progress {
         match (self, rpc) {
             (ActiveRequest::Forward(forward), RequestRpc::Forward { id }) if id == forward.id => {
-                forward.on_response(cx, from, response)
+                forward.on_response(cx, response)
             }
             (ActiveRequest::Read(read), RequestRpc::Read { attempt }) if attempt == read.fanout.attempt => {
                 read.on_response(cx, from, response)

@@ -36,8 +36,6 @@ pub(super) struct Forward {
     candidates: VecDeque<NodeId>,
     /// The coordinator that was tried last.
     last_tried: Option<NodeId>,
-    /// This node's [`suspended_for`](crate::pause::Pauses::suspended_for) when it tried that coordinator.
-    suspended_for: Duration,
     /// Number of RPCs without a response.
     in_flight: usize,
     /// Whether a coordinator that has responded, or was lost, may have applied the write.
@@ -90,7 +88,6 @@ impl Forward {
             request,
             candidates: VecDeque::new(),
             last_tried: None,
-            suspended_for: Duration::ZERO,
             in_flight: 0,
             may_have_written: false,
             hedged: false,
@@ -161,7 +158,6 @@ impl Forward {
             options.send_time = Some(SendTime { sent_at_ms: cx.state.sent_at_ms(), max_delay_ms });
         }
         self.last_tried = Some(to);
-        self.suspended_for = cx.state.pauses.suspended_for;
         self.in_flight += 1;
         self.set_timer(cx, self.network_time + self.hedge_delay());
         cx.send(to, self.partition, PeerRequest::Forward(request), RequestRpc::Forward { id: self.id });
@@ -173,7 +169,7 @@ impl Forward {
     }
 
     /// Relays a coordinator's outcome to the client, or fails over if another coordinator may succeed.
-    pub(super) fn on_response(&mut self, cx: &mut RequestContext, from: NodeId, response: PeerResult) -> Progress {
+    pub(super) fn on_response(&mut self, cx: &mut RequestContext, response: PeerResult) -> Progress {
         self.in_flight -= 1;
         let (error, may_have_written) = match response {
             Ok(PeerResponse::Outcome(outcome)) => match *outcome {
@@ -190,13 +186,6 @@ impl Forward {
             },
             Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(layout))) => {
                 return if cx.wait_for_layout(layout) { Progress::Pending } else { self.resume(cx) };
-            }
-            // The send time came from a clock that had stood still, and that has been corrected since.
-            Ok(PeerResponse::Rejected(Rejection::Late { .. }))
-                if cx.state.pauses.suspended_for > self.suspended_for =>
-            {
-                self.candidates.push_front(from);
-                (None, false)
             }
             Ok(PeerResponse::Rejected(Rejection::Overloaded)) => (Some(ServerError::overloaded(None)), false),
             Ok(PeerResponse::Rejected(Rejection::DiskFull)) => (Some(ServerError::DiskFull), false),

@@ -84,6 +84,9 @@ pub enum Input {
     Saturated(bool),
     /// The peer core that serves this RPC is saturated. The response follows.
     PeerSaturated(PeerRequestId),
+    /// A peer has echoed a probe, which it has read at this time on the clock of
+    /// [`Pauses::send_time_ms`](crate::pause::Pauses::send_time_ms).
+    ProbeEchoed { read_at_ms: u32 },
     /// The time returned by [`Shard::next_timer`](super::shard::Shard::next_timer) has been reached. All responses that
     /// have arrived must be delivered first, or else a shard that was paused would conclude that its peers are slow.
     Timers,

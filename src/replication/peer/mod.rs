@@ -6,7 +6,6 @@
 pub mod background_work;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use sloop_wire::message::{KeyRange, OperationNumber, Outcome, Request};
@@ -537,12 +536,11 @@ impl Pull {
 }
 
 impl PeerRequest {
-    /// Returns the rejection of a request that has `waited` for too long to be started.
-    pub fn expiry_rejection(&self, waited: Duration) -> Rejection {
+    /// Returns the rejection of a request that has expired before it was started. A timeout would tell the forwarder of
+    /// a patch that it may have run.
+    pub fn expiry_rejection(&self) -> Rejection {
         match self {
-            PeerRequest::Forward(_) => {
-                Rejection::Late { waited_ms: u32::try_from(waited.as_millis()).unwrap_or(u32::MAX).max(1) }
-            }
+            PeerRequest::Forward(request) if matches!(**request, Request::Patch(_)) => Rejection::NoData,
             _ => Rejection::Timeout,
         }
     }
@@ -685,11 +683,6 @@ pub enum Rejection {
     ShuttingDown,
     /// The request timed out on the peer, which may still apply it.
     Timeout,
-    /// The peer has not started a forwarded request, because it was too old.
-    Late {
-        /// The time since the request was sent, according to its send time. It is at least 1.
-        waited_ms: u32,
-    },
 }
 
 /// The result of an RPC.

@@ -182,6 +182,7 @@ impl Shard {
             Input::AcceptLoss(partition) => self.recovery.accept_loss(partition),
             Input::Saturated(is_saturated) => state.is_saturated = is_saturated,
             Input::PeerSaturated(request) => state.on_peer_saturated(request),
+            Input::ProbeEchoed { read_at_ms } => state.pauses.on_probe_echoed(state.now.instant, read_at_ms),
             Input::Timers => {
                 state.probe_lags();
                 coordinator.on_timers(state);

@@ -287,10 +287,6 @@ impl ShardState {
         if view.member(view.me).is_some_and(|own| own.is_rolled_back) {
             self.on_rollback();
         }
-        // If a suspend has stopped the wall clock too, only the cluster time shows it.
-        if let (Some(before), Some(after)) = (self.view.clock.offset_ms, view.clock.offset_ms) {
-            self.pauses.on_time_lost(after.saturating_sub(before).max(0).unsigned_abs());
-        }
         let previous = std::mem::replace(&mut self.view, view);
         for member in previous.members.iter().filter(|member| member.liveness != Liveness::Down) {
             self.ping_if_down(member.node);
@@ -434,10 +430,9 @@ impl ShardState {
         seahash::hash(parts.map(u64::to_le_bytes).as_flattened())
     }
 
-    /// Returns the send time for a forwarded request. It includes suspends, because a peer takes a clock that has
-    /// fallen behind for a delay in transit, and rejects the requests.
+    /// Returns the send time for a forwarded request.
     pub(crate) fn sent_at_ms(&self) -> u32 {
-        ((self.now.instant + self.pauses.suspended_for).0 / 1_000) as u32
+        self.pauses.send_time_ms(self.now.instant)
     }
 
     /// Checks versions from another node for dots that this shard has created and forgotten.

@@ -15,12 +15,13 @@ use std::time::Duration;
 
 use rustix::net::sockopt::set_socket_linger;
 use sloop_replication::codec::peer::{
-    MAX_PEER_FRAME_BYTES, PeerRequestTooLarge, Probe, decode_peer_response, encode_peer_request, encode_probe,
-    is_probe, is_saturated,
+    MAX_PEER_FRAME_BYTES, PeerRequestTooLarge, Probe, decode_peer_response, decode_probe, encode_peer_request,
+    encode_probe, is_probe, is_saturated,
 };
 use sloop_replication::ids::PeerRequestId;
 use sloop_replication::io::SenderState;
 use sloop_replication::io::tenant::Tenant;
+use sloop_replication::pause::Pauses;
 use sloop_replication::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
 use sloop_store::driver::peer_timeout_ms;
 use sloop_wire::codec::DecodeError;
@@ -53,6 +54,8 @@ pub struct Link {
     /// The correlation id of all probes, by which the peer pairs the two connections. It is random, so that no response
     /// is ever sent on a lane of another link.
     probe_id: CorrelationId,
+    /// When the peer has read the last probe that it has echoed, until the worker takes that time.
+    probe_read_at_ms: Cell<Option<u32>>,
     /// The requests in flight, by correlation id.
     in_flight: RefCell<SlotMap<DefaultKey, SentRequest>>,
     max_in_flight: usize,
@@ -67,8 +70,10 @@ pub struct Link {
 #[derive(Debug)]
 struct LaneState {
     stream: Stream,
-    /// When the outstanding probe was sent.
-    probed_at: Cell<Option<Instant>>,
+    /// When the last probe was sent.
+    probed_at: Cell<Instant>,
+    /// Whether that probe is outstanding.
+    is_probing: Cell<bool>,
     /// Whether a probe has been echoed. The first one is padded.
     is_verified: Cell<bool>,
     _slot: Slot,
@@ -79,7 +84,8 @@ impl LaneState {
         let Dialed { socket, tls, leftover, slot, .. } = dialed;
         let stream = Stream::new(now, socket, tls, &leftover, MAX_PEER_FRAME_BYTES, IDLE_BUFFER_BYTES)?;
         stream.enable_keepalive()?;
-        Ok(LaneState { stream, probed_at: Cell::new(None), is_verified: Cell::new(false), _slot: slot })
+        let (is_probing, is_verified) = Default::default();
+        Ok(LaneState { stream, probed_at: Cell::new(now), is_probing, is_verified, _slot: slot })
     }
 }
 
@@ -141,6 +147,7 @@ impl Link {
             to,
             lanes: [LaneState::new(now, requests)?, LaneState::new(now, bulk)?],
             probe_id: CorrelationId(entropy::random_u64().max(1)),
+            probe_read_at_ms: Cell::new(None),
             in_flight: RefCell::default(),
             max_in_flight: MAX_PEER_REQUESTS.min(usize::try_from(max_in_flight).unwrap_or(MAX_PEER_REQUESTS)),
             connected_at: now,
@@ -190,8 +197,9 @@ impl Link {
     fn decode(&self, now: Instant, lane: &LaneState, frame: Frame<'_>) -> Result<Option<ReceivedResponse>, LinkError> {
         if is_probe(&frame) {
             if frame.id == self.probe_id {
-                lane.probed_at.set(None);
+                lane.is_probing.set(false);
                 lane.is_verified.set(true);
+                self.probe_read_at_ms.set(Some(decode_probe(frame)?.sent_at_ms));
             }
             return Ok(None);
         }
@@ -213,6 +221,11 @@ impl Link {
         let SentRequest { id: request, sent_at, traffic } = sent.ok_or(LinkError::UnknownId(id))?;
         let latency = now.since(sent_at);
         Ok(Some(ReceivedResponse { request, response, latency, traffic, bytes, is_saturated }))
+    }
+
+    /// Returns when the peer has read a probe, if [`Link::next_response`] has come across an echo since the last call.
+    pub fn take_probe_read_at_ms(&self) -> Option<u32> {
+        self.probe_read_at_ms.take()
     }
 
     /// Returns whether the link has reached the peer's or this node's limit of requests in flight, or is closing.
@@ -241,28 +254,32 @@ impl Link {
         Ok(bytes)
     }
 
-    /// Buffers a probe on a lane unless one is outstanding, and returns its size in bytes. Like that of a request,
-    /// its send time includes the time that the node was `suspended_for`.
-    pub(super) fn enqueue_probe(&self, now: Instant, suspended_for: Duration, lane: Lane, is_padded: bool) -> usize {
+    /// Buffers a probe on a lane unless one is outstanding, and returns its size in bytes.
+    pub(super) fn enqueue_probe(&self, now: Instant, pauses: &Pauses, lane: Lane, is_padded: bool) -> usize {
         let state = &self.lanes[lane.index()];
-        if state.probed_at.get().is_some() {
+        if state.is_probing.replace(true) {
             return 0;
         }
-        state.probed_at.set(Some(now));
-        let probe =
-            Probe { is_bulk: lane == Lane::Bulk, is_padded, sent_at_ms: ((now + suspended_for).0 / 1_000) as u32 };
+        state.probed_at.set(now);
+        let probe = Probe { is_bulk: lane == Lane::Bulk, is_padded, sent_at_ms: pauses.send_time_ms(now) };
         state.stream.enqueue(|out| encode_probe(out, self.probe_id, probe))
     }
 
     /// Probes the silent lanes if a request is slow, and returns the number of bytes buffered. Its response may come on
     /// either lane.
-    pub(super) fn probe_silent_lanes(&self, now: Instant, suspended_for: Duration) -> usize {
+    pub(super) fn probe_silent_lanes(&self, now: Instant, pauses: &Pauses) -> usize {
         let is_old = |time: Instant| now.since(time) >= MAX_SILENCE;
         if !self.in_flight.borrow().values().any(|sent| is_old(sent.sent_at)) {
             return 0;
         }
         let silent = Lane::ALL.into_iter().filter(|lane| is_old(self.stream(*lane).read_at()));
-        silent.map(|lane| self.enqueue_probe(now, suspended_for, lane, false)).sum()
+        silent.map(|lane| self.enqueue_probe(now, pauses, lane, false)).sum()
+    }
+
+    /// Returns when the last probe of a lane was sent, unless it is still outstanding.
+    pub(super) fn echoed_probe_sent_at(&self, lane: Lane) -> Option<Instant> {
+        let state = &self.lanes[lane.index()];
+        (!state.is_probing.get()).then(|| state.probed_at.get())
     }
 
     /// Returns whether a padded probe has been echoed on both lanes.
@@ -272,9 +289,9 @@ impl Link {
 
     /// Returns whether a lane has an outstanding probe, and has been silent for more than `timeout` since.
     pub(super) fn has_stalled(&self, now: Instant, timeout: Duration) -> bool {
-        self.lanes.iter().any(|lane| {
-            lane.probed_at.get().is_some_and(|probed_at| now.since(probed_at.max(lane.stream.read_at())) > timeout)
-        })
+        self.lanes
+            .iter()
+            .any(|lane| lane.is_probing.get() && now.since(lane.probed_at.get().max(lane.stream.read_at())) > timeout)
     }
 
     /// Marks the link as having requests to send. Returns true if it was not marked yet.

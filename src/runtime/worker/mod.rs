@@ -306,7 +306,7 @@ impl Worker {
         self.expire_forwarded();
         self.expire_pages();
         let shard = &self.parts.driver.shard;
-        self.links.suspended_for = shard.pauses().suspended_for;
+        self.links.pauses = *shard.pauses();
         self.links.on_tick(self.now.instant, |peer| shard.health_of(peer));
         self.shrink_idle_wal();
         self.start_flush();

@@ -96,7 +96,7 @@ impl Worker {
         if let PeerRequest::Forward(forwarded) = &request
             && connection.check_abandoned(forwarded, Duration::ZERO).is_err()
         {
-            return self.reject(reply_to, request.expiry_rejection(Duration::ZERO));
+            return self.reject(reply_to, request.expiry_rejection());
         }
         let arrival =
             Arrival::of_peer_request(now, &request, timeout_ms, |request| connection.queueing_delay(now, request));
@@ -104,7 +104,7 @@ impl Worker {
         let is_passed_on = matches!(request, PeerRequest::Relay(..));
         let core = if is_passed_on { self.parts.id } else { self.parts.cores.core_of(partition) };
         if arrival.has_expired(now, &request) {
-            self.reject(reply_to, request.expiry_rejection(arrival.sent.age(now)));
+            self.reject(reply_to, request.expiry_rejection());
         } else if core == self.parts.id {
             let ticket = self.inbound_peers.insert(Origin::Direct(reply_to));
             self.feed_shard(Input::PeerRequest { ticket, sender, request, arrival });
@@ -165,8 +165,7 @@ impl Worker {
         if self.phase != Phase::Serving {
             self.respond(ticket, PeerResponse::Rejected(Rejection::ShuttingDown));
         } else if arrival.has_expired(self.now.instant, &request) {
-            let waited = arrival.sent.age(self.now.instant);
-            self.respond(ticket, PeerResponse::Rejected(request.expiry_rejection(waited)));
+            self.respond(ticket, PeerResponse::Rejected(request.expiry_rejection()));
         } else {
             self.feed_shard(Input::PeerRequest { ticket, sender, request, arrival });
         }

@@ -53,6 +53,12 @@ impl Worker {
         self.feed_shard(Input::PeerResponse { request: received.request, response: received.response });
     }
 
+    pub fn on_probe_echoed(&mut self, read_at_ms: u32) {
+        // The peer may have read the probe since this iteration began, which would seem to lie in the future.
+        self.refresh_clock();
+        self.feed_shard(Input::ProbeEchoed { read_at_ms });
+    }
+
     pub fn on_link_lost(&mut self, link: &Rc<Link>) {
         let lost = self.links.on_lost(self.now.instant, link);
         self.fail_lost_requests(lost);

@@ -317,7 +317,7 @@ impl Coverage {
                 Rejection::Overloaded | Rejection::DiskHung => CoveragePoint::RejectedOverloaded,
                 Rejection::DiskFull => CoveragePoint::RejectedDiskFull,
                 Rejection::WalFailed => CoveragePoint::RejectedWalFailed,
-                Rejection::Timeout | Rejection::Late { .. } => CoveragePoint::RejectedTooLate,
+                Rejection::Timeout => CoveragePoint::RejectedTooLate,
                 Rejection::NoBase => CoveragePoint::RejectedSplice,
                 Rejection::NotHolder
                 | Rejection::NoRoute

@@ -92,6 +92,10 @@ pub(super) enum CoreEvent {
     View(Arc<View>),
     /// A connection to a peer is ready.
     PeerConnected(NodeId),
+    /// A peer sends a probe, with its send time.
+    Probe(CoreAddr, u32),
+    /// A peer echoes a probe, with the time at which it has read it.
+    ProbeEchoed(u32),
     ClientRequest {
         caller: CallId,
         frame: Bytes,

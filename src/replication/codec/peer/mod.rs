@@ -99,6 +99,7 @@ pub struct Probe {
     /// Whether the frame fills a packet, which detects networks that drop large packets (MTU black holes).
     pub is_padded: bool,
     /// The sender's monotonic clock in milliseconds, against which the receiver measures the delay of later requests.
+    /// The echo adds the delay of the probe, from which the sender learns whether its clock has stood still.
     pub sent_at_ms: u32,
 }
 

@@ -252,8 +252,6 @@ fn put_rejection(out: &mut BytesMut, rejection: Rejection) {
     let (reason, layout_id) = match rejection {
         Rejection::LayoutMismatch(layout_id) => (0, layout_id),
         Rejection::StaleRound(round) => (8, LayoutId { number: round.into(), hash: 0 }),
-        // This is the code of `NoData`, from which a node of 0.5.0 also concludes that the request has not run.
-        Rejection::Late { waited_ms } => (9, LayoutId { number: waited_ms.into(), hash: 0 }),
         other => {
             let reason = REJECTION_CODES.iter().find(|(_, rejection)| *rejection == other);
             (reason.expect("every other rejection has a code").0, LayoutId::default())
@@ -271,9 +269,6 @@ fn get_rejection(from: &mut Reader) -> Result<Rejection> {
         8 => u32::try_from(layout_id.number)
             .map(Rejection::StaleRound)
             .map_err(|_| unknown_tag("round", layout_id.number)),
-        9 if layout_id.number > 0 => {
-            Ok(Rejection::Late { waited_ms: u32::try_from(layout_id.number).unwrap_or(u32::MAX) })
-        }
         _ => {
             let rejection = REJECTION_CODES.iter().find(|(tag, _)| *tag == reason);
             rejection.map(|(_, rejection)| *rejection).ok_or(unknown_tag("rejection reason", reason))

@@ -747,7 +747,7 @@ fn rejection() -> BoxedStrategy<Rejection> {
         Just(Rejection::HintsFull),
         prop_oneof![Just(Rejection::Unreadable), Just(Rejection::Undecodable)],
         Just(Rejection::ShuttingDown),
-        prop_oneof![Just(Rejection::Timeout), (1..=u32::MAX).prop_map(|waited_ms| Rejection::Late { waited_ms })],
+        Just(Rejection::Timeout),
     ]
     .boxed()
 }

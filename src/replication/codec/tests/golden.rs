@@ -746,7 +746,6 @@ fn peer_responses() -> Vec<Sample> {
         ("rejected-no-route", rejected(Rejection::NoRoute)),
         ("rejected-no-data", rejected(Rejection::NoData)),
         ("rejected-not-holder", rejected(Rejection::NotHolder)),
-        ("rejected-late", rejected(Rejection::Late { waited_ms: 1_500 })),
     ];
     all.into_iter().map(|(name, response)| Sample::peer_response(name, response)).collect()
 }

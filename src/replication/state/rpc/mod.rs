@@ -22,12 +22,8 @@ use crate::collections::table::Table;
 use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
 use crate::limits::FIRST_ANNOUNCEMENT_DELAY;
-use crate::pause::DRIFT_ONE_IN;
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, Traffic};
 use crate::state::rpc::offers::{Offered, Offers};
-
-/// The most by which rounding can inflate a wait that a peer has computed from a send time, in milliseconds.
-const SEND_TIME_ERROR_MS: u32 = 2;
 
 /// The RPCs in flight.
 #[derive(Debug)]
@@ -44,8 +40,6 @@ pub(crate) struct PendingRpc {
     peer: PeerCore,
     pub(crate) partition: Partition,
     sent_at: Instant,
-    /// That time on the clock of [`ShardState::sent_at_ms`].
-    sent_at_ms: u32,
     /// The time of sending plus the round trips that the RPC needs.
     due_at: Instant,
     /// Whether a late response counts against the peer's health.
@@ -187,9 +181,8 @@ impl ShardState {
         }
         let time_upper_bound = matches!(purpose, RpcPurpose::Propose(..)).then(|| self.time_upper_bound());
         let is_second_hop = matches!(purpose, RpcPurpose::Propose(Requester::Peer(_), _));
-        let (sent_at, sent_at_ms) = (self.now.instant, self.sent_at_ms());
-        let rpc =
-            PendingRpc { to, peer, partition, sent_at, sent_at_ms, due_at, is_prompt, is_saturated: false, purpose };
+        let sent_at = self.now.instant;
+        let rpc = PendingRpc { to, peer, partition, sent_at, due_at, is_prompt, is_saturated: false, purpose };
         self.rpcs.pending.insert(id, rpc);
         let sender = options.sender.unwrap_or_else(|| SenderState {
             layout: self.view.newest_layout_id(),
@@ -321,7 +314,6 @@ impl ShardState {
             // A core that answers probes may still be late with everything that needs its disk.
             Ok(_) if matches!(request.purpose, RpcPurpose::LagProbe(_) | RpcPurpose::HintPoll(_)) => {}
             Ok(PeerResponse::Rejected(Rejection::Timeout)) => self.peers.on_timeout(request.peer, self.now.instant),
-            Ok(PeerResponse::Rejected(Rejection::Late { waited_ms })) => self.on_late(&request, *waited_ms),
             Ok(response) => {
                 let is_read = matches!(
                     response,
@@ -346,20 +338,6 @@ impl ShardState {
             self.learn_from_rejection(&request, response);
         }
         Some(request)
-    }
-
-    /// Blames a late request on its receiver, unless that reports a longer wait than the whole RPC has taken. This
-    /// node's clock has then stood still, and every later request would look as late, so its send times make up the
-    /// difference.
-    fn on_late(&mut self, request: &PendingRpc, waited_ms: u32) {
-        let elapsed_ms = self.sent_at_ms().wrapping_sub(request.sent_at_ms);
-        let lost_ms = waited_ms.saturating_sub(elapsed_ms);
-        if lost_ms > SEND_TIME_ERROR_MS + elapsed_ms / DRIFT_ONE_IN {
-            self.pauses.on_time_lost(lost_ms.into());
-            self.peers.on_response(request.peer, None);
-        } else {
-            self.peers.on_timeout(request.peer, self.now.instant);
-        }
     }
 
     /// Records how long a peer took to store a record that this shard has logged too.

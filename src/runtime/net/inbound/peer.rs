@@ -84,9 +84,9 @@ impl Connection {
     /// the first forwarded request can be measured.
     pub fn echo_probe(&self, now: Instant, id: CorrelationId, probe: Probe) -> usize {
         let Protocol::Peer(peer) = &self.protocol else { unreachable!("only the peer protocol yields probes") };
-        peer.delay.borrow_mut().measure(now, probe.sent_at_ms);
+        let sent_at_ms = peer.delay.borrow_mut().measure_probe(now, probe.sent_at_ms);
         peer.link.set(Some(id));
-        self.complete_request(id, |out| encode_probe(out, id, probe))
+        self.complete_request(id, |out| encode_probe(out, id, Probe { sent_at_ms, ..probe }))
     }
 
     /// Buffers a progress report if the peer's probe may be stuck behind requests that are still arriving, or that this

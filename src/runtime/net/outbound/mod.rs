@@ -19,11 +19,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_replication::ids::PeerRequestId;
+use sloop_replication::pause::Pauses;
 use sloop_replication::peer::{RpcError, peer_request_bytes};
 use sloop_replication::ring::{Liveness, Member, View};
 use sloop_replication::shard::Health;
 use sloop_wire::limits::DEFAULT_TIMEOUT;
-use sloop_wire::timeouts::{DIAL_BACKOFF, DIAL_TIMEOUT, LINK_CHECK_INTERVAL, LINK_TIMEOUT, PING_INTERVAL};
+use sloop_wire::timeouts::{
+    CLOCK_PROBE_INTERVAL, DIAL_BACKOFF, DIAL_TIMEOUT, LINK_CHECK_INTERVAL, LINK_TIMEOUT, PING_INTERVAL,
+};
 use sloop_wire::types::{CoreId, Instant, NodeId};
 
 use self::peer::{DialState, Peer, first_probe_delay, linked_core, probe_interval};
@@ -70,8 +73,8 @@ pub struct LinkPool {
     replaced: Vec<(Instant, Rc<Link>)>,
     checked_at: Instant,
     probe_interval: Duration,
-    /// See [`sloop_replication::pause::Pauses::suspended_for`].
-    pub suspended_for: Duration,
+    /// A copy of the shard's, for the send times of probes.
+    pub pauses: Pauses,
     stall_timeout: Duration,
     metrics_by_name: BTreeMap<Arc<str>, Rc<PeerMetrics>>,
 }
@@ -93,7 +96,7 @@ impl LinkPool {
             replaced: Vec::new(),
             checked_at: Instant::default(),
             probe_interval: Duration::ZERO,
-            suspended_for: Duration::ZERO,
+            pauses: Pauses::default(),
             stall_timeout: LINK_TIMEOUT,
             metrics_by_name: BTreeMap::new(),
         }
@@ -219,7 +222,7 @@ impl LinkPool {
             DialState::Down | DialState::Dialing => peer.metrics.links.increment(1),
         }
         for lane in Lane::ALL {
-            self.on_buffered(link, link.enqueue_probe(now, self.suspended_for, lane, true));
+            self.on_buffered(link, link.enqueue_probe(now, &self.pauses, lane, true));
         }
     }
 
@@ -275,14 +278,29 @@ impl LinkPool {
         for (node, peer) in &mut self.peers {
             peer.close_stalled_link(now, self.stall_timeout);
             if let Some((link, lane)) = peer.next_probe(now, self.probe_interval) {
-                probed.push((Rc::clone(link), link.enqueue_probe(now, self.suspended_for, lane, true)));
+                probed.push((Rc::clone(link), link.enqueue_probe(now, &self.pauses, lane, true)));
             }
-            probed.extend(peer.link().map(|link| (Rc::clone(link), link.probe_silent_lanes(now, self.suspended_for))));
+            probed.extend(peer.link().map(|link| (Rc::clone(link), link.probe_silent_lanes(now, &self.pauses))));
             peer.publish_metrics();
             peer.metrics.set_health(health(*node));
         }
         for (link, bytes) in probed {
             self.on_buffered(&link, bytes);
+        }
+        self.probe_clock(now);
+    }
+
+    /// Sends a small probe, whose echo shows whether this node's clock has stood still. The links take turns, because a
+    /// new one cannot tell, and neither can a peer that was frozen too.
+    fn probe_clock(&mut self, now: Instant) {
+        let lane = Lane::Requests;
+        let links = self.peers.values().filter_map(Peer::link);
+        let next = links.filter_map(|link| Some((link.echoed_probe_sent_at(lane)?, link))).min_by_key(|(at, _)| *at);
+        if let Some((probed_at, link)) = next
+            && now.since(probed_at) >= CLOCK_PROBE_INTERVAL
+        {
+            let link = Rc::clone(link);
+            self.on_buffered(&link, link.enqueue_probe(now, &self.pauses, lane, false));
         }
     }
 

@@ -394,6 +394,9 @@ impl Connections {
                 worker.on_peer_response(link, response);
                 continue;
             }
+            if let Some(read_at_ms) = link.take_probe_read_at_ms() {
+                worker.on_probe_echoed(read_at_ms);
+            }
             match link.stream(lane).receive(now, &mut self.scratch)? {
                 0 => return Ok(ReadStatus::Drained),
                 bytes => read_bytes += bytes,

@@ -12,7 +12,7 @@ use sloop_wire::types::{CoreId, Key, WallTime};
 
 use super::parser::{argument, duration, key, request};
 use super::transcript::Transcript;
-use crate::cluster::{Cluster, DiskImage, NetworkFaults, PauseScope};
+use crate::cluster::{Cluster, DiskImage, NetworkFaults, PauseScope, Slowdown};
 use crate::consumer::Wait;
 use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex};
 use crate::regions::{MBIT, Regions};
@@ -234,6 +234,10 @@ impl Script {
             ["delay", "the", "fsyncs", "of", node, "by", time] => {
                 self.each(&[node], |world, index| world.cluster.nodes[index].store.fsync_delay = duration(time))
             }
+            ["delay", "the", "reads", "of", node, "by", time] => self.each(&[node], |world, index| {
+                world.cluster.env.endpoints[index].slowdown = Some(Slowdown::Reads(duration(time)));
+                world.cluster.record_fault(index);
+            }),
             ["corrupt", key, "at", node] => self.corrupt(key, node),
             ["fix", "the", "disk", "of", node] => {
                 let index = self.node(node);

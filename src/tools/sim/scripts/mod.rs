@@ -32,6 +32,7 @@
 //! > power off replica2 / take an image of replica2 / restore replica2 (kills it, and puts the image on its disk)
 //! > snapshot / revert replica2   puts its memory and its disk back, like a hypervisor
 //! > lose the disk of replica2 / fill the disk of replica2 / corrupt k at replica2
+//! > delay the fsyncs of replica2 by 1s / delay the reads of replica2 by 1s
 //! > fail the next write of replica2 replica3    their WALs stay failed until a restart
 //! > leave only the reserve of replica2          its disk rejects puts, but takes everything else
 //! > accept the loss at replica2  lets it drop corrupt keys that other replicas may lack

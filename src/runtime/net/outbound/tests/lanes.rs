@@ -141,3 +141,31 @@ fn receiver_reports_progress_while_waiting_for_memory() {
     });
     assert_eq!(reports.iter().min(), Some(&1), "no bytes have arrived since the first report");
 }
+
+#[test]
+fn idle_worker_learns_that_its_clock_has_stood_still() {
+    let mut pair = Pair::new();
+    let (link, lane) = (pair.requester.link(), Lane::Requests);
+    // Only the first of the padded probes is still due, and it takes the other lane.
+    pair.requester.worker.links.probe_interval = 2 * TIMEOUT;
+    pair.run_until("the probes are echoed", |_| link.is_verified());
+
+    // After a probe from a clock that is an hour ahead, the worker's own clock seems to have lost that hour.
+    let (now, lost) = (pair.requester.worker.instant(), Duration::from_hours(1));
+    let links = &mut pair.requester.worker.links;
+    let mut ahead = links.pauses;
+    ahead.suspended_for += lost;
+    links.on_buffered(&link, link.enqueue_probe(now, &ahead, lane, false));
+    links.flush();
+    pair.responder.run_until("that probe is echoed", |_| {
+        link.stream(lane).on_readable(true);
+        link.stream(lane).receive(now, &mut [0; 1024]).unwrap();
+        link.next_response(now, lane).unwrap().is_none() && link.take_probe_read_at_ms().is_some()
+    });
+
+    pair.run_until("the send times catch up", |pair| {
+        pair.requester.worker.on_tick();
+        pair.requester.worker.links.pauses.suspended_for > lost - TIMEOUT
+    });
+    assert!(pair.requester.worker.links.pauses.suspended_for < lost + TIMEOUT);
+}

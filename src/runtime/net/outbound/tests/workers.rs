@@ -240,7 +240,7 @@ fn abandoned_forward_is_not_started_after_its_relay() {
     let ticket = TicketId(7);
     node.worker.on_message(WorkerMessage::Relay { from: CoreId(1), ticket, sender: SENDER, request, arrival });
     let WorkerMessage::RelayResponse { response, .. } = node.other.try_recv().unwrap() else { panic!() };
-    assert!(matches!(response, PeerResponse::Rejected(Rejection::Late { waited_ms: 10_000.. })), "{response:?}");
+    assert_eq!(response, PeerResponse::Rejected(Rejection::Timeout));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! sampling.
 
 mod corruption;
+mod send_times;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -79,6 +80,7 @@ pub(super) struct SimWorker {
     peer_requests: BTreeMap<TicketId, (ReplyTo, PartitionAccess, Option<Vote>)>,
     /// Estimates how long each sender's requests have been queued.
     delays: BTreeMap<RequestSource, QueueingDelay>,
+    clock_probed_at: Instant,
     /// The sequence number of the next tick. Ticks with other numbers are stale.
     tick: u64,
     /// When the next [`Input::Timers`] is due, by the node's clock.
@@ -110,6 +112,7 @@ impl SimWorker {
             last_request_id: 0,
             peer_requests: BTreeMap::new(),
             delays: BTreeMap::new(),
+            clock_probed_at: Instant::default(),
             tick: 0,
             timer: None,
             is_idle: false,
@@ -185,6 +188,8 @@ impl SimWorker {
                 }
             }
             CoreEvent::PeerConnected(node) => self.feed(Input::Connected(node), env),
+            CoreEvent::Probe(from, sent_at_ms) => self.on_probe(from, sent_at_ms, env),
+            CoreEvent::ProbeEchoed(read_at_ms) => self.feed(Input::ProbeEchoed { read_at_ms }, env),
             CoreEvent::ClientRequest { caller, frame } => self.on_client_request(caller, &frame, env),
             CoreEvent::PeerRequest { reply_to, frame } => self.on_peer_request(reply_to, &frame, env),
             CoreEvent::PeerResponse { request, response } => self.on_peer_response(request, response, env),
@@ -239,6 +244,7 @@ impl SimWorker {
         self.driver.on_tick(Duration::ZERO);
         self.drain_inputs(env);
         self.poll_suspended(env);
+        self.probe_clock(env);
         self.tick += 1;
         self.is_idle = !self.is_busy();
         let wait = if self.is_idle { IDLE_TICK } else { BUSY_TICK };
@@ -255,22 +261,6 @@ impl SimWorker {
     fn record_time(&self, env: &mut Env) {
         let node_model = &mut env.checker.model.nodes[self.addr.node];
         node_model.latest_time = self.driver.shard.cluster_time().max(node_model.latest_time);
-    }
-
-    /// Estimates how long a request has been queued on its way here. Returns zero if it carries no send time.
-    fn queueing_delay(&mut self, sender: RequestSource, request: &Request, env: &Env) -> Duration {
-        let Some(sent) = request.options().send_time else { return Duration::ZERO };
-        let now = self.instant(env);
-        let estimator = self.delays.entry(sender).or_default();
-        if env.config.has_correct_clocks() {
-            // This stands in for the probes from which a real connection knows its latency without any fault.
-            let rtt = match sender {
-                RequestSource::Client(_) => Duration::ZERO,
-                RequestSource::Peer(peer) => env.rtt(peer.node, self.addr.node),
-            };
-            estimator.measure(now, (now.saturating_sub(rtt / 2 + env.config.network_latency).0 / 1_000) as u32);
-        }
-        estimator.measure(now, sent.sent_at_ms)
     }
 
     fn schedule_tick(&self, wait: Duration, env: &mut Env) {
@@ -328,7 +318,7 @@ impl SimWorker {
         let delay = |request: &Request| self.queueing_delay(RequestSource::Peer(reply_to.addr), request, env);
         let arrival = Arrival::of_peer_request(now, &request, timeout_ms, delay);
         if arrival.has_expired(now, &request) {
-            self.respond(ticket, &PeerResponse::Rejected(request.expiry_rejection(arrival.sent.age(now))), false, env);
+            self.respond(ticket, &PeerResponse::Rejected(request.expiry_rejection()), false, env);
         } else {
             self.feed(Input::PeerRequest { ticket, sender, request, arrival }, env);
         }

@@ -86,7 +86,6 @@ fn resumed_node_shortens_no_ttl_of_an_ordinary_key() {
 
 #[test]
 fn requests_of_a_resumed_node_are_not_taken_for_late_ones() {
-    // The time of a cluster of two follows its slower clock, so only the peer's rejection shows that both have stopped.
     for (nodes, clocks) in [(2, ""), (3, "with its wall clock"), (2, "with its wall clock")] {
         for (setting, key) in [("", "k"), ("linearizable", "=k")] {
             check(&format!(
@@ -100,6 +99,25 @@ fn requests_of_a_resumed_node_are_not_taken_for_late_ones() {
                  > put {key} 2 at spare1 -> written"
             ));
         }
+    }
+}
+
+/// A strict write is not rejected after so short a stop, but one that seems old would not replace a recent value.
+#[test]
+fn writes_of_a_briefly_frozen_node_are_not_backdated() {
+    for (nodes, frozen_for) in [(3, "900ms"), (2, "4s")] {
+        check(&format!(
+            "cluster nodes={nodes} n=1 r=1 w=1
+             > put k 1 at spare1 -> written
+             > suspend spare1 with its wall clock
+             > wait {frozen_for}
+             > resume spare1
+             > wait 5s
+             > put k 2 at replica1 -> written
+             > put k 3 strict at spare1 -> written
+             > get k at replica1 -> found 3
+             > stored k at replica1 -> 3"
+        ));
     }
 }
 

@@ -310,6 +310,21 @@ fn stale_read_needs_one_replica_even_if_the_key_is_on_its_disk() {
     );
 }
 
+/// The read is ready to settle for stale data after 350 ms, but has no response yet.
+#[test]
+fn stale_read_takes_a_load_that_ends_just_before_the_deadline() {
+    check(
+        "cluster nodes=3
+         > put k 1 q=3 at replica1
+         > stop replica1
+         > start replica1
+         > wait 10s
+         > delay the reads of replica1 by 370ms
+         > pause replica2 replica3
+         > get k stale ms=400 at replica1 -> found 1",
+    );
+}
+
 #[test]
 fn stale_read_of_a_distant_replica_returns_before_the_deadline() {
     check(

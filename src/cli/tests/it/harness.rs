@@ -449,7 +449,7 @@ pub(crate) fn eventually_within(timeout: Duration, description: &str, mut condit
     if waited > timeout / 2 {
         // `eprintln!` would show nothing for a test that passes.
         let place = std::panic::Location::caller();
-        writeln!(std::io::stderr(), "warning: {place} waited {waited:.0?} of {timeout:?} until {description}").unwrap();
+        _ = writeln!(std::io::stderr(), "warning: {place} waited {waited:.0?} of {timeout:?} until {description}");
     }
 }
 

@@ -23,17 +23,25 @@ pub(super) struct Fields {
     removed: BTreeMap<(Key, ActorId, u64), Vec<(u64, Dot)>>,
     /// The versions with removals that a replica has dropped in the `Hide` step of a collection round.
     collected: BTreeSet<(Key, Dot)>,
+    /// The floors that their own actors have forgotten, by key, each with the last dot of that write.
+    closed: BTreeMap<(Key, CounterFloor), Dot>,
 }
 
 impl Invariant for Fields {
     fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
         // A get can see the drop before it is durable.
         if let Observation::Appended {
-            node, append: Append { key, mutation: Mutation::Merge { merged, .. }, .. }, ..
+            node,
+            append: Append { key, mutation: Mutation::Merge { merged, .. }, .. },
+            is_new,
+            ..
         } = *observation
             && let Some(before) = model.nodes[node].data.get(key)
         {
             self.record_collected(key, before, merged);
+            if is_new {
+                self.record_closed(key, before, merged);
+            }
         }
         match *observation {
             Observation::Appended { node, append, view, is_new: true } => {
@@ -41,7 +49,7 @@ impl Invariant for Fields {
                 self.appends.insert((node, append.key.clone(), append.lsn), knows_time);
             }
             Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => {
-                return check_context(model, &self.collected, call.key(), result);
+                return check_context(model, self, call.key(), result);
             }
             Observation::Restarted { node, .. } => self.appends.retain(|(other, ..), _| *other != node),
             Observation::Durable { node, append: Append { lsn, key, mutation: Mutation::Merge { merged, .. } } } => {
@@ -68,6 +76,18 @@ impl Fields {
         if after.as_slice().iter().all(is_bare) && after.history() == before.history() {
             let dropped = before.as_slice().iter().filter(|version| version.removals().is_some());
             self.collected.extend(dropped.map(|version| (key.clone(), version.dot)));
+        }
+    }
+
+    /// Recognizes a write whose actor forgets the floor of one of its own sums, of which it has no version left.
+    fn record_closed(&mut self, key: &Key, before: &VersionSet, after: &VersionSet) {
+        let Some(last) = created(before, after).next_back() else { return };
+        let kept = Removals::stored_in(after.as_slice());
+        for floor in Removals::stored_in(before.as_slice()).floors() {
+            let mut left = after.as_slice().iter().filter_map(Version::floor).chain(kept.floors().iter().copied());
+            if floor.actor == last.dot.actor && !left.any(|it| (it.actor, it.start) == (floor.actor, floor.start)) {
+                self.closed.insert((key.clone(), *floor), last.dot);
+            }
         }
     }
 
@@ -105,7 +125,9 @@ impl Fields {
 ///
 /// A replica that took a write just before `Hide` keeps floors that the others drop, with the same history. Those whose
 /// sums are gone are not needed: after the fence, no node has a version of such a sum, so its actor cannot extend it.
-fn check_context(model: &Model, collected: &BTreeSet<(Key, Dot)>, key: &Key, result: &ReadResult) -> CheckResult {
+/// Nor does a context need a floor if it covers the write in which the floor's own actor has forgotten it. A replica
+/// that misses that write keeps the floor, and can get the same history from the delta of the next one.
+fn check_context(model: &Model, fields: &Fields, key: &Key, result: &ReadResult) -> CheckResult {
     if result.siblings.iter().all(|sibling| sibling.count().is_none()) {
         return Ok(());
     }
@@ -120,7 +142,9 @@ fn check_context(model: &Model, collected: &BTreeSet<(Key, Dot)>, key: &Key, res
                     continue;
                 }
                 let has_sum = versions.as_slice().iter().filter_map(Version::floor).any(|other| is_same_sum(&other));
-                if has_sum || !collected.contains(&(key.clone(), version.dot)) {
+                let is_obsolete = fields.collected.contains(&(key.clone(), version.dot))
+                    || fields.closed.get(&(key.clone(), *floor)).is_some_and(|by| context.history().covers(*by));
+                if has_sum || !is_obsolete {
                     return fail_on_key(key, format!("the context of a get lacks {floor:?}"));
                 }
             }
